@@ -6,6 +6,8 @@ The templates are those of the installed TRL, or of the named models on the hub.
 in turn. A chat must be one example with transformers' tokens. Only if the template rewrites earlier
 turns may it be several, and then a note must say so. Each answer must end with a stop token in the
 loss. It works in the current folder.
+
+These are the rules of reader 6. prompts.py checks where reader 7 departs from them.
 """
 
 import json
@@ -224,8 +226,15 @@ def check(elastic: str, seed: int, name: str, source: str) -> Counter[str]:
     if not records:
         print(f"seed={seed}: the template {name} refuses all chats")
         return counts
-    found, error = prepare(elastic, write(records, "jsonl"), SEQ_LEN)
+    data = write(records, "jsonl")
+    newest, _ = prepare(elastic, data, SEQ_LEN)
+    found, error = prepare(elastic, data, SEQ_LEN, reader=6)
     assert not error, error
+    notes = next(Path("cache").glob("**/records.txt")).read_text()
+    is_same = Counter(ids for ids, _ in newest.elements()) == Counter(
+        ids for ids, _ in found.elements()
+    )
+    assert is_same or "a server's prompt" in notes, "reader 7 has other tokens, without a warning"
     assert found.total() == len(expected), f"{found.total()} examples, not {len(expected)}"
     for ids, mask in expected:
         same = [example for example in +found if example[0] == tuple(ids)]
@@ -237,7 +246,6 @@ def check(elastic: str, seed: int, name: str, source: str) -> Counter[str]:
         trained = re.findall("«(.*?)»", shown(tokenizer, *same[0]), re.S)
         assert all(STOP.search(answer) for answer in trained), f"no stop token ends {trained}"
         assert is_right, f"\n  found  {shown(tokenizer, *same[0])!r}\n  wanted {wanted!r}"
-    notes = next(Path("cache").glob("**/records.txt")).read_text()
     assert "stop token" not in notes, notes
     noted = sum(map(int, SPLIT_NOTE.findall(notes)))
     assert noted == counts["split"], f"{counts['split']} chats are split, but the notes are {notes}"

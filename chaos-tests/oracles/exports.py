@@ -161,7 +161,7 @@ def vocabulary() -> None:
 
     line += f" --model.vocab_size {end + 2}"
     said = elastic(f"{line} --lora.merge --lora.trainable_token_indices 5 --out_dir grown")
-    assert '"<end>" ends a turn, but it is untrained: 2 tokens' in said, said
+    assert 'generate them: "<end>". Start' in said and f"indices 5,{end}\n" in said, said
     old = load("model").get_input_embeddings().weight
     new = load("grown/checkpoint/export-2").get_input_embeddings().weight
     grown = torch.cat([old, old.mean(0).expand(2, -1)])

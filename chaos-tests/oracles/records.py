@@ -287,13 +287,16 @@ def plain(tokenizer: Any, record: Record) -> tuple[list[int], list[int] | None]:
     return ids, [int(n >= start) for n in range(len(ids))]
 
 
-def prepare(elastic: str, data: str, seq_len: int) -> tuple[Counter[Example], str]:
+def prepare(
+    elastic: str, data: str, seq_len: int, reader: int | None = None
+) -> tuple[Counter[Example], str]:
     """The examples in the token file, and the error."""
     shutil.rmtree("cache", ignore_errors=True)
     line = (
         f"run --sft.enable --model.hf_assets_path model --training.dataset_path {data} "
         f"--training.dataset_cache_folder cache --training.seq_len {seq_len} --print-examples 1"
     )
+    line += f" --training.dataset_reader {reader}" if reader else ""
     done = subprocess.run([elastic, *line.split()], capture_output=True, text=True, check=False)
     assert done.returncode in (0, 2), done.stderr
     examples: list[list[int]] = []

@@ -252,6 +252,22 @@ fn campaign_chats_are_those_of_hub_templates() {
     compare_chats(&chat_seeds("0..30"), &models);
 }
 
+/// Checks the prompts of these templates of TRL, or of all.
+fn compare_prompts(templates: &[&str]) {
+    User::new(0).python("prompts.py", &[&[elastic().to_str().unwrap()], templates].concat());
+}
+
+#[test]
+fn answers_follow_the_prompts_of_a_server() {
+    compare_prompts(&["gemma4_v10", "gptoss", "olmo3_think", "lfm2_2_5_v4"]);
+}
+
+#[test]
+#[ignore = "campaign: every template of TRL"]
+fn campaign_answers_follow_the_prompts_of_a_server() {
+    compare_prompts(&[]);
+}
+
 #[test]
 fn printed_examples_show_the_loss_mask_and_no_terminal_escapes() {
     let user = User::new(0);
@@ -313,6 +329,23 @@ fn jobs_of_readers_3_to_6_keep_their_examples_on_a_new_node() {
         assert_eq!(is_as_before("--fresh"), reader >= 4);
         user.remove("outputs/checkpoint/ledger");
         assert!(is_as_before(""), "a checkpoint of reader {reader} without its ledger");
+    }
+}
+
+/// As above, with a template whose generation prompt has text that a finished conversation lacks.
+#[test]
+fn jobs_of_readers_5_to_7_keep_their_prompts() {
+    for reader in [5, 6, 7] {
+        let user = User::new(0);
+        user.unpack(&format!("reader-{reader}-prompt.tar.gz"));
+        let stored = fs::read_to_string(user.run.folder().join("examples.txt")).unwrap();
+        let said = user.train(0, "run job.toml --standalone 1 --training.steps 3");
+        assert!(said.contains("from step 2") && user.result().0 == 3, "{said}");
+        assert_eq!(said.contains("other tokens than a server's prompt"), reader < 7, "{said}");
+        for (flags, is_kept) in [("", true), ("--fresh", reader == 7)] {
+            let said = user.train(0, &format!("run job.toml --print-examples 99 {flags}"));
+            assert_eq!(said.starts_with(&stored), is_kept, "reader {reader}: {said}");
+        }
     }
 }
 

@@ -272,7 +272,10 @@ impl Resolved {
         ];
         for (prefix, switch, is_on) in switches {
             if !is_on && let Some(key) = changed(prefix).first() {
-                bail!("{} has no effect without {switch}: set that too", key.full_name());
+                let name = key.full_name();
+                bail!(
+                    "{name} has no effect without {switch}: set that too, or remove every {prefix}* key"
+                );
             }
         }
         // Invalid targets are reported with the other conflicts.

@@ -428,8 +428,8 @@ schema! {
         /// Field or column that holds the text in raw files.
         dataset_text_key: String = "text".into(), NonEmpty, Node;
         /// Version of the rules that turn raw files into tokens. If unset, the one that the job
-        /// began with, or 6 for a new job.
-        dataset_reader: Option<u32> = None, Integers(1, 6), Node added;
+        /// began with, or 7 for a new job.
+        dataset_reader: Option<u32> = None, Integers(1, 7), Node added;
         /// Folder for tokenized raw files and for shards from buckets. If unset,
         /// ~/.cache/elastic/datasets.
         dataset_cache_folder: Option<String> = None, NonEmpty, Node;

@@ -23,7 +23,7 @@ const EXAMPLES: &str = "sft.examples_per_step";
 const DEFAULT_BATCH: i64 = 16;
 
 /// Keys, and the arguments that take their values.
-const ARGUMENTS: [(&str, &str); 24] = [
+const ARGUMENTS: [(&str, &str); 25] = [
     ("training.dataset_path", "data"),
     ("training.dataset_cache_folder", "cache_folder"),
     ("training.dataset_reader", "reader"),
@@ -40,6 +40,7 @@ const ARGUMENTS: [(&str, &str); 24] = [
     ("lora.r", "lora_r"),
     ("lora.alpha", "lora_alpha"),
     ("lora.dropout", "lora_dropout"),
+    ("lora.trainable_token_indices", "lora_trainable_token_indices"),
     ("quantize.base", "quantize"),
     ("optimizer.lr", "learning_rate"),
     ("optimizer.beta1", "adam_beta1"),

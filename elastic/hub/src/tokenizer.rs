@@ -7,6 +7,8 @@
 mod compat;
 mod encoder;
 mod special;
+#[doc(hidden)]
+pub mod untrained;
 pub mod verbatim;
 
 use std::{

@@ -28,14 +28,23 @@ pub enum Reader {
     Fourth = 4,
     /// It may hold out some examples of a record, and train on the others.
     Fifth = 5,
+    /// It may train an answer after other tokens than a server's prompt.
+    Sixth = 6,
     /// The version for new jobs.
-    Current = 6,
+    Current = 7,
 }
 
 impl Reader {
     /// All versions, newest first.
-    pub const ALL: [Self; 6] =
-        [Self::Current, Self::Fifth, Self::Fourth, Self::Third, Self::Second, Self::Legacy];
+    pub const ALL: [Self; 7] = [
+        Self::Current,
+        Self::Sixth,
+        Self::Fifth,
+        Self::Fourth,
+        Self::Third,
+        Self::Second,
+        Self::Legacy,
+    ];
 
     /// The version that `training.dataset_reader` asks for.
     #[must_use]

@@ -6,8 +6,9 @@ use datasets::{
     Split, TokenFile,
     examples::{MASKED, STARTS, split as id_and_flags},
 };
+use hub::tokenizer::untrained::{self, Head};
 use pyo3::{
-    exceptions::{PyIndexError, PyOSError},
+    exceptions::{PyIndexError, PyOSError, PyValueError},
     prelude::*,
 };
 
@@ -70,6 +71,28 @@ impl Examples {
         let labelled = |(id, flags)| (id, if flags & MASKED == 0 { id } else { IGNORED });
         Ok(tokens.into_iter().map(labelled).unzip())
     }
+}
+
+/// A warning if the dataset in `folder` trains tokens whose frozen rows of an output head are
+/// untrained. `read` takes a list of tokens, and returns their rows.
+#[pyfunction]
+pub(crate) fn untrained_tokens(
+    folder: PathBuf,
+    size: u32,
+    trained: Vec<usize>,
+    read: &Bound<'_, PyAny>,
+) -> Option<String> {
+    let read = |ids: &[u32]| Ok(read.call1((ids,))?.extract::<Vec<Vec<f32>>>()?);
+    // Whatever cannot be read here is reported when the job needs it.
+    untrained::warning(&[folder], &Head { size, trained: &trained, read: &read }).ok()?
+}
+
+/// The tokens that a value of `lora.trainable_token_indices` selects.
+#[pyfunction]
+pub(crate) fn token_indices(text: &str, vocab_size: usize) -> PyResult<Vec<usize>> {
+    let mut lora = Default::default();
+    job::unstable::set_lora_tokens(&mut lora, text, vocab_size).map_err(PyValueError::new_err)?;
+    Ok(lora.tokens)
 }
 
 /// The examples' token ranges. Skips padding, and examples with no label within `max_length`.

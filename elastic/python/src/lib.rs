@@ -221,6 +221,8 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(download, module)?)?;
     module.add_function(wrap_pyfunction!(complete_result, module)?)?;
     module.add_function(wrap_pyfunction!(upload, module)?)?;
+    module.add_function(wrap_pyfunction!(examples::token_indices, module)?)?;
+    module.add_function(wrap_pyfunction!(examples::untrained_tokens, module)?)?;
     module.add_class::<examples::Examples>()?;
     module.add_class::<Solo>()?;
     module.add_class::<sharded::Collectives>()?;

@@ -168,6 +168,49 @@ def test_a_model_without_some_weights_or_its_tokenizer_is_refused():
     assert "has no tokenizer" in elastic(TUNE, 2)
 
 
+def test_the_starters_advice_for_plain_text_leads_to_a_job_that_trains():
+    write_model()
+    Path("book.txt").write_text("A line of a small book.\n" * 40)
+    elastic("init --finetune ./model --data book.txt")
+    line = "run finetune.toml --standalone 1 --training.seq_len 16 --training.steps 1"
+    assert "remove the whole [sft] section" in elastic(line, 2)
+    job = Path("finetune.toml")
+    job.write_text(re.sub(r"\[sft\][^\[]*", "", job.read_text()))
+    assert result(elastic(f"{line} --training.mixed_precision_param float32"))[0] == 1
+
+
+def learn_added_tokens(kind, is_tied, nodes=1, flags=""):
+    """Rows 258 and 259 are the mean of the others, as `resize_token_embeddings` makes them."""
+    model = write_model(kind=kind, vocab_size=258, tie_word_embeddings=is_tied)
+    model.resize_token_embeddings(261)
+    model.save_pretrained("model")
+    tokenizer = transformers.AutoTokenizer.from_pretrained("model")
+    tokenizer.add_tokens(["<odd>", "<even>", "<asked>"])
+    tokenizer.save_pretrained("model")
+    rows = [{"instruction": f"<asked>{n}", "output": ["<even>", "<odd>"][n % 2]} for n in range(8)]
+    Path("data.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    said = elastic(f"{SHORT} {flags} --out_dir frozen")
+    assert said.index('generate them: "<odd>", "<even>". Start') < said.index(" tok/s"), said
+    advice = re.findall(r"--lora.trainable_token_indices \S+", said)
+    assert advice == ["--lora.trainable_token_indices 258:260"], said
+    said = elastic(f"{SHORT} {flags} {advice[0]} --standalone {nodes} --min-nodes {nodes}")
+    assert "generate them" not in said, said
+    tuned = peft.PeftModel.from_pretrained(model, result_folder(said))
+    logits = tuned(torch.tensor([[1, 2]])).logits[0, -1, 258:]
+    assert logits.sort().values.diff().min() > 1e-3, logits
+
+
+@pytest.mark.parametrize("kind", ["llama", "gpt_neox"])
+def test_untrained_tokens_get_a_warning_whose_advice_trains_them(kind):
+    learn_added_tokens(kind, is_tied=False)
+
+
+@pytest.mark.parametrize("kind, is_tied", [("llama", True), ("gemma", True), ("phi", False)])
+@pytest.mark.parametrize("recipe", ["lora", "qlora"])
+def test_campaign_untrained_tokens_are_trained_on_two_nodes(kind, is_tied, recipe):
+    learn_added_tokens(kind, is_tied, nodes=2, flags=f"{RECIPES[recipe]} --precision bf16-mixed")
+
+
 def test_a_plan_and_the_examples_need_no_weights():
     model = write_other_model("qwen3_5")
     Path("model/model.safetensors").unlink()

@@ -1,5 +1,6 @@
 """The script of `elastic init --trainer`: its data against the engine's, and its models."""
 
+import base64
 import json
 import os
 import pickle
@@ -31,6 +32,7 @@ from other_models import MULTIMODAL, TEXT_ONLY, write_other_model
 
 sys.path.append(str(ROOT / "chaos-tests/oracles"))
 import chats  # noqa: E402
+import prompts  # noqa: E402
 import records  # noqa: E402
 
 STEPS = "--max_steps 2 --batch_size 2 --learning_rate 1e-2"
@@ -113,6 +115,32 @@ def test_campaign_the_script_has_the_examples_of_the_engine() -> None:
     """ELASTIC_CHAT_SEEDS is a range of seeds, as `1000..1200`."""
     seeds = os.environ.get("ELASTIC_CHAT_SEEDS", "8..208")
     compare_with_the_engine(range(*map(int, seeds.split(".."))))
+
+
+def check_prompts(names: list[str]) -> None:
+    def read(data: str, reader: int) -> tuple[Counter[records.Example], str]:
+        arguments = trainer_arguments(f"--data {data} --max_seq_length 8192 --reader {reader}")
+        notes = Path(arguments["train_dataset"]._folder, "records.txt")
+        return examples_of(arguments), notes.read_text()
+
+    write_other_model("gpt_neox")
+    elastic("init trainer --trainer model")
+    templates = chats.installed_templates()
+    counts: Counter[str] = Counter()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(transformers.utils.chat_template_utils, "datetime", prompts.CLOCK)
+        for name in names or templates:
+            print(name)
+            counts += prompts.check(name, templates[name], read)
+    assert counts["changed"] and counts["kept"], counts
+
+
+def test_the_script_trains_answers_after_the_prompts_of_a_server() -> None:
+    check_prompts(["gemma4_v10"])
+
+
+def test_campaign_the_script_trains_answers_after_the_prompts_of_a_server() -> None:
+    check_prompts([])
 
 
 def test_a_script_without_a_reader_keeps_that_of_its_job(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -202,6 +230,23 @@ def test_both_paths_hold_out_the_same_whole_records() -> None:
     Path("model/chat_template.jinja").write_text(template)
     line = "finetune model --data data.jsonl --data.val_split_fraction 0.2 --print-examples 99"
     assert chats_in(elastic(line)) == trained
+
+
+def test_a_model_with_only_a_tekken_file_is_refused_before_it_is_loaded() -> None:
+    write_other_model("ministral3")
+    for file in ["tokenizer.json", "tokenizer_config.json", "chat_template.jinja"]:
+        Path("model", file).unlink()
+    Path("model/model.safetensors").write_text("not weights")
+    special = [{"rank": 0, "token_str": "<unk>", "is_control": True}]
+    encoded = [base64.b64encode(bytes([n])).decode() for n in range(256)]
+    words = [{"rank": n, "token_bytes": it, "token_str": None} for n, it in enumerate(encoded)]
+    sizes = {"default_vocab_size": 257, "default_num_special_tokens": 1}
+    config = sizes | {"pattern": r"\s+|\S+", "num_vocab_tokens": 256, "version": "v7"}
+    tekken = {"vocab": words, "special_tokens": special, "config": config}
+    Path("model/tekken.json").write_text(json.dumps(tekken))
+    elastic("init trainer --trainer model")
+    with pytest.raises(ValueError, match="only a tekken.json"):
+        trainer_arguments()
 
 
 def test_init_warns_of_what_the_script_cannot_load() -> None:

@@ -4,12 +4,13 @@ use std::ops::Range;
 
 use anyhow::{Result, bail};
 use config::chat::{Endings, Prompter};
-use hub::tokenizer::Tokenizer;
+use hub::tokenizer::{Tokenizer, verbatim};
 
 use super::{
     notes::{Remark, Remarks},
     record::{Conversation, Example},
     render::Chat,
+    served::{Server, difference},
     stops::Stops,
 };
 use crate::{Reader, records::UNSUPPORTED, text::char_start};
@@ -90,13 +91,15 @@ impl Encoder<'_> {
 
     fn conversation(&self, conversation: &Conversation, remarks: &mut Remarks) -> Result<Encoded> {
         let endings = if self.reader > Reader::Third { self.endings.as_ref() } else { None };
-        let chat = Chat::new(self.prompter, endings, conversation)?;
+        let server = Server { prompter: self.prompter, tokenizer: self.tokenizer, conversation };
+        let chat = Chat::new(&server, endings, self.reader > Reader::Sixth)?;
         chat.check_inputs(remarks);
         let whole = self.head(&chat.whole.text)?;
         let end = whole.get(self.max_len).map_or(usize::MAX, |(_, bytes)| bytes.end);
         let mut sequences = Vec::new();
         let mut stop_remark = None;
-        let is_cut = chat.texts(end, remarks, &mut |text, responses, awaits_tool| {
+        let mut merge_remark = None;
+        let is_cut = chat.texts(end, remarks, &mut |text, responses, awaits_tool, merged| {
             let closed = self.stops.close(text, responses, awaits_tool);
             let (text, responses) = match self.reader > Reader::Fourth {
                 true => (closed.text.as_str(), closed.responses.as_slice()),
@@ -108,17 +111,49 @@ impl Encoder<'_> {
                 let advice = "set sft.chat_template to a template that ends each answer with one";
                 stop_remark = Some(Remark::WithoutStop(advice));
             }
-            let other = (text != chat.whole.text).then(|| self.head(text)).transpose()?;
+            let mut other = (text != chat.whole.text).then(|| self.head(text)).transpose()?;
+            if let Some(start) = merged {
+                let apart = self.apart(text, start, other.as_ref().unwrap_or(&whole))?;
+                if apart.is_none() {
+                    let difference = difference(&text[..start], text);
+                    merge_remark = Some(Remark::OtherPrompt { is_outdated: false, difference });
+                }
+                other = apart.or(other);
+            }
             sequences.push(mark_responses(other.as_ref().unwrap_or(&whole), responses));
             Ok(())
         })?;
-        remarks.extend(stop_remark);
+        remarks.extend(stop_remark.into_iter().chain(chat.other_prompt().or(merge_remark)));
         if sequences.len() > 1 {
             let is_old_reader = endings.is_none() && self.endings.is_some();
             remarks.insert(if is_old_reader { Remark::SplitByReader } else { Remark::Split });
         }
         let has_excluded = conversation.turns.iter().any(|turn| turn.is_excluded);
         Ok(Encoded { sequences, is_cut, has_excluded, is_plain: false })
+    }
+
+    /// Replaces the first of the `tokens` of `text` by those of the prompt `text[..start]` alone.
+    /// Returns `None` if the result would be another text.
+    fn apart(&self, text: &str, start: usize, tokens: &Tokens) -> Result<Option<Tokens>> {
+        let Some(end) = tokens.iter().map(|it| it.1.end).find(|end| *end > start) else {
+            return Ok(Some(tokens.clone()));
+        };
+        let (merged, later) = tokens.split_at(tokens.partition_point(|it| it.1.end <= end));
+        let decode = |tokens: &[(u32, _)]| {
+            verbatim::decode(self.tokenizer, &Vec::from_iter(tokens.iter().map(|it| it.0))).ok()
+        };
+        let first = &text[start..char_start(text, end)];
+        // SentencePiece puts a space before a text. A newline can take that, and is then dropped.
+        for lead in ["", "\n"] {
+            let rest = self.tokenizer.encode_with_offsets(&[lead, first].concat())?;
+            let rest = rest.into_iter().filter(|it| it.1.end > lead.len());
+            let mut apart = self.tokenizer.encode_with_offsets(&text[..start])?;
+            apart.extend(rest.map(|(id, _)| (id, start..end)));
+            if decode(&apart) == decode(merged) {
+                return Ok(Some([&apart, later].concat()));
+            }
+        }
+        Ok(None)
     }
 
     /// Encodes the first `max_len + 1` tokens. The extra one shows that the text is too long.

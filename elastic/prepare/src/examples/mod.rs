@@ -13,6 +13,7 @@ mod notes;
 mod pack;
 mod record;
 mod render;
+mod served;
 mod show;
 mod stops;
 #[cfg(test)]
@@ -140,7 +141,7 @@ pub fn prepared(
     if reader == Reader::Legacy && (!columns.is_empty() || style == PromptStyle::Plain) {
         let setting = if columns.is_empty() { "sft.prompt_style = plain" } else { "sft.columns" };
         return Err(Error::Setting(format!(
-            "{setting} needs training.dataset_reader = 6, but this job has 1: set that, and \
+            "{setting} needs training.dataset_reader = 7, but this job has 1: set that, and \
              add --job.reconfigure, which starts the epoch over, or --fresh"
         )));
     }
@@ -299,7 +300,8 @@ impl Builder<'_> {
         let (format, content) = format::detect(stored.content(&scratch)?, input.format, first)?;
         let Format::Records(table) = format else {
             let what = "has no records: fine-tuning reads JSON, JSON Lines, CSV, Parquet or Arrow; \
-                        train on plain text with `elastic run`, without sft.enable";
+                        to train on plain text, remove the whole [sft] section from a job file of \
+                        `elastic init --finetune`, and start it with `elastic run`";
             return Err(Error::input(&input.path, what));
         };
         let reader = self.forms.reader;
@@ -351,10 +353,16 @@ impl Builder<'_> {
                 Record::Current(fields) | Record::Part(fields) => {
                     encoder.encode(&forms.example(fields, &mut remarks)?, &mut remarks)?
                 }
-                Record::Legacy(record) => Encoded {
-                    sequences: prompter.encode(&record.example()?)?,
-                    ..Encoded::default()
-                },
+                Record::Legacy(record) => {
+                    let sequences = prompter.encode(&record.example()?)?;
+                    // The legacy reader compares no prompts, so the later rules find that warning.
+                    let values = record.values.iter().map(|it| minijinja::value::Serde(it).into());
+                    let fields = legacy::FIELDS.map(String::from).into_iter().zip(values);
+                    let example = forms.example(&Object::from_iter(fields), &mut remarks);
+                    let _ = example.and_then(|it| encoder.encode(&it, &mut remarks));
+                    remarks.retain(|it| matches!(it, Remark::OtherPrompt { .. }));
+                    Encoded { sequences, ..Encoded::default() }
+                }
             };
             anyhow::Ok((encoded, remarks))
         };

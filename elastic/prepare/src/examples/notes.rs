@@ -13,7 +13,7 @@ use crate::{WARNING, records::Place};
 const MAX_FIELDS: usize = 40;
 
 /// Something about a record that the user may not expect.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Remark {
     WithoutResponse,
     /// The response begins beyond the sequence length.
@@ -23,6 +23,13 @@ pub(super) enum Remark {
     Truncated,
     /// The chat template omits the named part of the conversation.
     Dropped(&'static str),
+    /// An answer does not follow the tokens of a server's prompt.
+    OtherPrompt {
+        /// Whether the current `training.dataset_reader` would make it follow them.
+        is_outdated: bool,
+        /// Where the prompt differs.
+        difference: String,
+    },
     /// The conversation became several examples.
     Split,
     /// Like `Split`, but a newer `training.dataset_reader` would keep it whole.
@@ -68,6 +75,14 @@ impl Notes {
     pub(super) fn add(&mut self, remarks: Remarks, place: Place, path: &Path) {
         self.read += 1;
         for remark in remarks {
+            // The text of a difference varies, so only the first record's is kept.
+            let kind = |it: &Remark| match it {
+                Remark::OtherPrompt { is_outdated, .. } => Some(*is_outdated),
+                _ => None,
+            };
+            let earlier = kind(&remark)
+                .and_then(|own| self.remarks.keys().find(|it| kind(it) == Some(own)).cloned());
+            let remark = earlier.unwrap_or(remark);
             match remark {
                 Remark::Ignored(_) if self.ignored.len() > MAX_FIELDS => {}
                 Remark::Ignored(name) => _ = self.ignored.insert(name),
@@ -108,10 +123,21 @@ impl Notes {
                 Remark::Dropped(part) => {
                     format!("{WARNING}the chat template leaves out {part} in {records}")
                 }
+                Remark::OtherPrompt { is_outdated, difference } => format!(
+                    "{WARNING}an answer follows other tokens than a server's prompt in {records}, \
+                     from {difference:?} of that prompt on: {}",
+                    match is_outdated {
+                        true => "training.dataset_reader = 7 trains it after that prompt",
+                        false =>
+                            "if the prompt opens a reasoning block, give the answers reasoning \
+                             that the template keeps, or set sft.chat_template to one whose prompt \
+                             fits them",
+                    }
+                ),
                 Remark::Split => format!(
                     "the chat template rewrites earlier turns in {records}, so each becomes \
                      several examples, where TRL makes one: to avoid that, set sft.chat_template to \
-                     a template with {{% generation %}} blocks"
+                     a template that keeps them, such as TRL's for training"
                 ),
                 Remark::SplitByReader => format!(
                     "each answer becomes an example in {records}, because the chat template ends \

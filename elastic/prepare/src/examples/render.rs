@@ -2,15 +2,16 @@
 //! loss mask. They come from the template's `{% generation %}` blocks if it has any, and otherwise
 //! from rendering parts of the conversation and comparing the texts.
 
-use std::{collections::BTreeSet, ops::Range};
+use std::{cell::Cell, collections::BTreeSet, ops::Range};
 
 use anyhow::Result;
-use config::chat::{Endings, Prompter, Rendered, message};
+use config::chat::{Endings, Rendered};
 use minijinja::Value;
 
 use super::{
     notes::{Remark, Remarks},
     record::Conversation,
+    served::{Answered, Server, Versions, difference},
     turn::{Spelling, Turn, entries, field, items},
     unread::{Search, has_media},
 };
@@ -18,20 +19,24 @@ use super::{
 /// Bounds the searches of the rendered text in each check, so that the time stays linear.
 const MAX_SEARCHES: usize = 32;
 /// Values of `add_generation_prompt`, which appends the opening of the assistant's next message.
-const ADD_PROMPT: bool = true;
-const NO_PROMPT: bool = false;
+pub(super) const ADD_PROMPT: bool = true;
+pub(super) const NO_PROMPT: bool = false;
 
 /// The index of an assistant message, and its bytes in a text.
 type Span = (usize, Range<usize>);
 
-/// Receives a text to train on, the sorted ranges of its responses, and whether the last of these
-/// calls a tool.
-pub(super) type Emit<'a> = &'a mut dyn FnMut(&str, &[Range<usize>], bool) -> Result<()>;
+/// Receives a text to train on, the sorted ranges of its responses, whether the last of these calls
+/// a tool, and the end of its prompt if the tokenizer would merge that with the response.
+pub(super) type Emit<'a> =
+    &'a mut dyn FnMut(&str, &[Range<usize>], bool, Option<usize>) -> Result<()>;
 
 pub(super) struct Chat<'a> {
-    prompter: &'a Prompter<'a>,
+    server: &'a Server<'a>,
     endings: Option<&'a Endings>,
-    conversation: &'a Conversation,
+    /// Whether responses follow a server's prompt. Earlier readers only warn if they do not.
+    is_served: bool,
+    /// Describes the first trained response that does not.
+    other_prompt: Cell<Option<Remark>>,
     spelling: Spelling,
     messages: Vec<Value>,
     /// The whole conversation, as transformers' `apply_chat_template` renders it.
@@ -41,16 +46,16 @@ pub(super) struct Chat<'a> {
 impl<'a> Chat<'a> {
     /// Renders the conversation, trying each [`Spelling`] until the template accepts one.
     pub(super) fn new(
-        prompter: &'a Prompter,
+        server: &'a Server,
         endings: Option<&'a Endings>,
-        conversation: &'a Conversation,
+        is_served: bool,
     ) -> Result<Self> {
-        let turns = &conversation.turns;
+        let turns = &server.conversation.turns;
         let render_as = |spelling| {
-            let messages = turns.iter().map(|turn| turn.message(spelling, &[])).collect();
-            let whole = Rendered::default();
-            let chat = Self { prompter, endings, conversation, spelling, messages, whole };
-            anyhow::Ok(Self { whole: chat.render(&chat.messages, NO_PROMPT)?, ..chat })
+            let messages = Vec::from_iter(turns.iter().map(|turn| turn.message(spelling, &[])));
+            let whole = server.render(&messages, None, NO_PROMPT)?;
+            let other_prompt = Cell::default();
+            anyhow::Ok(Self { server, endings, is_served, other_prompt, spelling, messages, whole })
         };
         let functions: Vec<_> = turns.iter().flat_map(Turn::functions).collect();
         let lacks_content = turns.iter().any(|turn| turn.get("content").is_none());
@@ -93,29 +98,30 @@ impl<'a> Chat<'a> {
     /// Emits the texts to train on, and returns whether responses were left out because they lie
     /// beyond byte `end` of the whole text.
     pub(super) fn texts(&self, end: usize, remarks: &mut Remarks, emit: Emit) -> Result<bool> {
-        let turns = &self.conversation.turns;
-        let mut finish = |text: &str, spans: &[Span]| {
+        let turns = &self.server.conversation.turns;
+        let mut finish = |text: &str, spans: &[Span], merged| {
             let trained = || spans.iter().filter(|(index, _)| turns[*index].is_trained);
             for (index, range) in trained() {
                 check_response(&turns[*index], &text[range.clone()], remarks);
             }
             let awaits_tool = trained().next_back().is_some_and(|span| self.awaits_tool(span.0));
-            emit(text, &trained().map(|(_, range)| range.clone()).collect::<Vec<_>>(), awaits_tool)
+            let ranges = Vec::from_iter(trained().map(|(_, range)| range.clone()));
+            emit(text, &ranges, awaits_tool, merged)
         };
         let mut responses =
             Vec::from_iter((0..turns.len()).filter(|at| turns[*at].role() == "assistant"));
         let blocks = &self.whole.responses;
-        if blocks.is_empty() {
+        if blocks.is_empty() || !self.keeps_blocks(&responses, end) {
             // An assistant message that opens the conversation has no prompt, and is not trained.
             responses.retain(|index| *index > 0);
             return match self.by_windows(&responses, end) {
-                Some(spans) => finish(&self.whole.text, &spans).map(|()| false),
+                Some(spans) => finish(&self.whole.text, &spans, None).map(|()| false),
                 None => self.by_prefixes(&responses, end, &mut finish),
             };
         }
         if blocks.len() == responses.len() {
             let spans = Vec::from_iter(responses.into_iter().zip(blocks.iter().cloned()));
-            return finish(&self.whole.text, &spans).map(|()| false);
+            return finish(&self.whole.text, &spans, None).map(|()| false);
         }
         // Blocks do not map one to one to responses: some message has none, or several.
         let joined: String = blocks.iter().map(|block| &self.whole.text[block.clone()]).collect();
@@ -128,7 +134,8 @@ impl<'a> Chat<'a> {
             None => Ok(blocks.len()),
             Some(0) => Ok(0),
             Some(index) => {
-                self.render(&self.messages[..*index], ADD_PROMPT).map(|it| it.responses.len())
+                let prompt = self.server.render(&self.messages[..*index], None, ADD_PROMPT);
+                prompt.map(|it| it.responses.len())
             }
         };
         for at in (0..responses.len()).filter(|at| !turns[responses[*at]].is_trained) {
@@ -141,11 +148,44 @@ impl<'a> Chat<'a> {
         }
         let trained = blocks.iter().zip(is_trained).filter(|it| it.1).map(|it| it.0.clone());
         let awaits_tool = responses.last().is_some_and(|index| self.awaits_tool(*index));
-        emit(&self.whole.text, &trained.collect::<Vec<_>>(), awaits_tool).map(|()| false)
+        emit(&self.whole.text, &trained.collect::<Vec<_>>(), awaits_tool, None).map(|()| false)
+    }
+
+    /// The warning about prompts that [`Self::texts`] has found, if any.
+    pub(super) fn other_prompt(&self) -> Option<Remark> {
+        self.other_prompt.take()
+    }
+
+    /// Whether to train the whole text with the mask of its `generation` blocks. From reader 7 on,
+    /// each response in it must follow a server's prompt if it can.
+    fn keeps_blocks(&self, responses: &[usize], end: usize) -> bool {
+        let turns = &self.server.conversation.turns;
+        let responses = responses.strip_prefix(&[0]).unwrap_or(responses);
+        if self.by_windows(responses, end).is_some() {
+            return true;
+        }
+        let whole = &self.whole.text;
+        for &index in responses.iter().filter(|index| turns[**index].is_trained) {
+            // A template with blocks need not accept a part of the conversation.
+            let Ok(found) = self.server.versions(&self.messages[..=index], &turns[index]) else {
+                continue;
+            };
+            let prompt = found.served.as_ref().map_or(&*found.prompt, Answered::prompt);
+            if !whole.starts_with(prompt) || found.served.as_ref().is_some_and(|it| it.is_merged) {
+                if self.is_served && found.served.is_some() {
+                    return false;
+                }
+                self.note_other_prompt(&found, whole);
+            }
+            if found.written.start >= end {
+                break;
+            }
+        }
+        true
     }
 
     fn awaits_tool(&self, response: usize) -> bool {
-        let turns = &self.conversation.turns;
+        let turns = &self.server.conversation.turns;
         turns[response].get("tool_calls").is_some()
             || turns
                 .get(response + 1)
@@ -154,7 +194,7 @@ impl<'a> Chat<'a> {
 
     /// Reports the prompts, tools and fields that have no effect on the text.
     pub(super) fn check_inputs(&self, remarks: &mut Remarks) {
-        let Conversation { turns, tools, variables } = self.conversation;
+        let Conversation { turns, tools, variables } = self.server.conversation;
         for turn in turns.iter().filter(|turn| turn.role() != "assistant").take(MAX_SEARCHES) {
             if !appears(turn.text("content"), &self.whole.text) {
                 remarks.insert(Remark::Dropped(match turn.role() {
@@ -169,7 +209,7 @@ impl<'a> Chat<'a> {
         let others = turns.iter().filter(|turn| turn.has_other_role());
         remarks.extend(others.map(|turn| Remark::OtherRole(turn.role().into())));
         let is_same = |messages: &[Value], tools| {
-            let other = self.prompter.render(messages, tools, variables.as_ref(), NO_PROMPT);
+            let other = self.server.prompter.render(messages, tools, variables.as_ref(), NO_PROMPT);
             other.is_ok_and(|other| other.text == self.whole.text)
         };
         if tools.is_some() && is_same(&self.messages, None) {
@@ -196,7 +236,7 @@ impl<'a> Chat<'a> {
             }
             remarks.insert(Remark::Ignored(name));
         }
-        let template = self.prompter.stamp().unwrap_or_default();
+        let template = self.server.prompter.stamp().unwrap_or_default();
         for (name, _) in variables.iter().filter_map(entries).flatten().take(MAX_SEARCHES) {
             if !template.contains(&name) {
                 remarks.insert(Remark::Ignored(format!("chat_template_kwargs.{name}")));
@@ -204,25 +244,24 @@ impl<'a> Chat<'a> {
         }
     }
 
-    fn render(&self, messages: &[Value], add_generation_prompt: bool) -> Result<Rendered> {
-        let Conversation { tools, variables, .. } = self.conversation;
-        self.prompter.render(messages, tools.as_ref(), variables.as_ref(), add_generation_prompt)
+    /// The text of `messages`, which end with response `index`.
+    fn last_response(&self, messages: &[Value], index: usize) -> Result<Answered> {
+        let turn = &self.server.conversation.turns[index];
+        let found = self.server.versions(messages, turn)?;
+        match &found.served {
+            _ if !turn.is_trained => {}
+            Some(served) if self.is_served => return Ok(served.clone()),
+            Some(served) if served.text == found.written.text && !served.is_merged => {}
+            _ => self.note_other_prompt(&found, &found.written.text),
+        }
+        Ok(found.written)
     }
 
-    /// The text of messages that end with a response, and where the response begins: at the end of
-    /// the generation prompt.
-    fn last_response(&self, messages: &[Value]) -> Result<(String, usize)> {
-        let before = &messages[..messages.len() - 1];
-        let mut prompt = self.render(before, ADD_PROMPT)?.text;
-        let text = self.render(messages, NO_PROMPT)?.text;
-        if !text.starts_with(&prompt) {
-            // The template renders a final question differently. Render a placeholder response
-            // instead, and find where the two texts diverge.
-            let placeholder = message("assistant", "\u{fdd1}");
-            prompt = self.render(&[before, &[placeholder]].concat(), NO_PROMPT)?.text;
-        }
-        let start = shared_bytes(&prompt, &text);
-        Ok((text, start))
+    fn note_other_prompt(&self, found: &Versions, text: &str) {
+        let prompt = found.served.as_ref().map_or(&*found.prompt, Answered::prompt);
+        let is_outdated = found.served.is_some();
+        let remark = || Remark::OtherPrompt { is_outdated, difference: difference(prompt, text) };
+        self.other_prompt.set(Some(self.other_prompt.take().unwrap_or_else(remark)));
     }
 
     /// Gives `text` the template's mid-conversation ending if messages follow response `index`.
@@ -257,7 +296,10 @@ impl<'a> Chat<'a> {
         // For a short conversation, `by_prefixes` needs fewer renderings.
         let first = if responses.len() > 4 { responses[0] } else { return None };
         let whole = &self.whole.text;
-        let (text, start) = self.last_response(&self.messages[..=first]).ok()?;
+        let last_response = |messages: &[Value], index| {
+            self.last_response(messages, index).ok().filter(|it| !it.is_merged)
+        };
+        let Answered { text, start, .. } = last_response(&self.messages[..=first], first)?;
         let text = self.adjust_ending(text, first);
         let mut at = whole.starts_with(&text).then_some(text.len())?;
         let mut spans = vec![(first, start.min(at)..at)];
@@ -266,9 +308,9 @@ impl<'a> Chat<'a> {
                 break;
             }
             let window = [&self.messages[..first], &self.messages[pair[0]..=pair[1]]].concat();
-            let before = self.render(&window[..=first], NO_PROMPT).ok()?.text;
+            let before = self.server.render(&window[..=first], None, NO_PROMPT).ok()?.text;
             let before = self.adjust_ending(before, pair[0]);
-            let (text, start) = self.last_response(&window).ok()?;
+            let Answered { text, start, .. } = last_response(&window, pair[1])?;
             let text = self.adjust_ending(text, pair[1]);
             let start = start.min(text.len());
             let added = text.strip_prefix(&before).filter(|it| whole[at..].starts_with(it))?;
@@ -285,27 +327,41 @@ impl<'a> Chat<'a> {
         &self,
         responses: &[usize],
         end: usize,
-        finish: &mut impl FnMut(&str, &[Span]) -> Result<()>,
+        finish: &mut impl FnMut(&str, &[Span], Option<usize>) -> Result<()>,
     ) -> Result<bool> {
         let mut last = String::new();
         let mut spans = Vec::new();
         let mut is_cut = false;
-        for &index in responses.iter().filter(|index| self.conversation.turns[**index].is_trained) {
-            let (text, start) = self.last_response(&self.messages[..=index])?;
+        let mut merged = None;
+        // The windows, which have failed, may have had other prompts.
+        self.other_prompt.take();
+        for &index in
+            responses.iter().filter(|index| self.server.conversation.turns[**index].is_trained)
+        {
+            let Answered { text, start, blocks, is_merged } =
+                self.last_response(&self.messages[..=index], index)?;
             // Text that the template removes later does not count, up to 8 times the limit.
             is_cut = start.min(shared_bytes(&text, &self.whole.text)) >= end || start / 8 >= end;
             if is_cut {
                 break;
             }
-            if !self.continues(&last, &text, &mut spans) {
-                finish(&last, &std::mem::take(&mut spans))?;
+            // A later prompt has the merged tokens, so its response needs another text.
+            if merged.is_some() || !self.continues(&last, &text, &mut spans) {
+                finish(&last, &std::mem::take(&mut spans), merged)?;
             }
-            spans.push((index, start..text.len()));
+            let mut range = start..text.len();
+            if !self.whole.responses.is_empty() {
+                let own = || blocks.iter().filter(|block| block.end > start);
+                range.start = own().next().map_or(text.len(), |block| block.start.max(start));
+                range.end = own().next_back().map_or(text.len(), |block| block.end);
+            }
+            spans.push((index, range));
+            merged = is_merged.then_some(start);
             last = text;
         }
         if !spans.is_empty() {
             let is_whole = self.continues(&last, &self.whole.text, &mut spans);
-            finish(if is_whole { &self.whole.text } else { &last }, &spans)?;
+            finish(if is_whole { &self.whole.text } else { &last }, &spans, merged)?;
         }
         Ok(is_cut)
     }
@@ -336,13 +392,13 @@ fn check_response(turn: &Turn, text: &str, remarks: &mut Remarks) {
 }
 
 /// Whether the words of `piece` are in `text`, in order. Templates may trim, quote and tag them.
-fn appears(piece: &str, mut text: &str) -> bool {
+pub(super) fn appears(piece: &str, mut text: &str) -> bool {
     let mut words = piece.split(|c: char| !c.is_alphanumeric()).filter(|word| *word != "think");
     text.contains(piece.trim())
         || words.all(|word| text.split_once(word).map(|(_, rest)| text = rest).is_some())
 }
 
-fn shared_bytes(first: &str, second: &str) -> usize {
+pub(super) fn shared_bytes(first: &str, second: &str) -> usize {
     let same = first.bytes().zip(second.bytes()).take_while(|(a, b)| a == b).count();
     crate::text::char_start(first, same)
 }

@@ -162,7 +162,7 @@ fn each_form_means_what_its_tool_means() {
     let kwargs = json!({"messages": [q, a], "chat_template_kwargs": {"suffix": "!", "other": 1}});
     case.check(
         kwargs,
-        "<user>q.<assistant>«a.!»",
+        "<user>q.<assistant>!«a.!»",
         "ignored fields: \"chat_template_kwargs.other\"",
     );
     case.check(
@@ -319,6 +319,44 @@ fn a_closing_token_splits_a_conversation_only_for_earlier_readers() {
     case.reader = Reader::Third;
     let examples = "<user>q.<assistant>a.<user>q.<assistant>«a.#»\n<user>q.<assistant>«a.#»";
     case.check(record, examples, "training.dataset_reader = 4 keeps them together");
+}
+
+/// `prompts.py` has the published templates.
+#[test]
+fn an_answer_follows_a_servers_prompt_or_gets_a_warning() {
+    let with_prompt = |added: &str| {
+        Case::new(&CHAT.replace("%}<assistant>{%", &format!("%}}<assistant>{added}{{%")))
+    };
+    let plain = || answer(json!({"content": "a"}));
+    let open = with_prompt("<mull>");
+    open.check(plain(), "<user>q.<assistant>«a.»", "from \"<mull>\" of that prompt on: if the");
+    let closing = answer(json!({"content": "hm</mull>a"}));
+    open.check(closing, "<user>q.<assistant><mull>«hm</mull>a.»", "");
+
+    let mut case = with_prompt("<mull></mull>");
+    case.check(plain(), "<user>q.<assistant><mull></mull>«a.»", "");
+    case.check(weighted(), "<user>q.<assistant>bad.<user>no.<assistant><mull></mull>«a.»", "");
+    for reader in &Reader::ALL[1..] {
+        case.reader = *reader;
+        case.check(plain(), "<user>q.<assistant>«a.»", "training.dataset_reader = 7 trains it");
+    }
+}
+
+/// SentencePiece joins a space with the next word, and puts one before each text.
+#[test]
+fn a_prompt_keeps_its_last_token() {
+    let mut case = Case::new(
+        "{% for m in messages %}{{ m.content }}{{ ' ' if m.role == 'user' else '.' }}{% endfor %}",
+    );
+    let vocab = json!({"_": 0, "q": 1, "a": 2, ".": 3, "\n": 4, "_a": 5});
+    let spaces = json!({"type": "Metaspace", "replacement": "_", "prepend_scheme": "first"});
+    let model = json!({"type": "BPE", "vocab": vocab, "merges": ["_ a"]});
+    let tokenizer = json!({"model": model, "pre_tokenizer": spaces, "decoder": spaces});
+    fs::write(case.folder.path().join("tokenizer.json"), tokenizer.to_string()).unwrap();
+    case.tokenizer = Tokenizer::open(case.folder.path()).unwrap();
+    case.check(answer(json!({"content": "a"})), "\0\u{1}\0«\u{2}\u{3}»", "");
+    case.reader = Reader::Sixth;
+    case.check(answer(json!({"content": "a"})), "\0\u{1}«\u{5}\u{3}»", "dataset_reader = 7");
 }
 
 #[test]

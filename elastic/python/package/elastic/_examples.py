@@ -17,7 +17,7 @@ from _elastic import launch, native
 
 # The readers of raw files are in the `elastic` binary, and not in the extension module.
 PROGRAM = Path(native.__file__).with_name("bin") / "elastic"
-NEWEST_READER = 6
+NEWEST_READER = 7
 # Files of a prepared dataset: the notes on its records, and the record of each training example.
 NOTES_FILE, RECORDS_FILE, PLAIN_FILE = "records.txt", "records.u32", "plain"
 # The argument to show for each engine key in the binary's messages. A script cannot set keys.
@@ -90,6 +90,27 @@ class Examples(torch.utils.data.Dataset[dict[str, list[int]]]):
         chosen: list[int] = indices[is_held_out].tolist()
         return chosen
 
+    def _untrained_tokens(self, model: Any) -> str | None:
+        """A warning if the loss has tokens whose output rows are frozen and untrained."""
+        head = getattr(model, "get_output_embeddings", lambda: None)()
+        # PEFT's layer for `trainable_token_indices` wraps the head.
+        adapter = getattr(head, "token_adapter", None)
+        trained = [n for ids in adapter.token_indices.values() for n in ids] if adapter else []
+        head = adapter.base_layer if adapter else head
+        if type(head) is not torch.nn.Linear or head.weight.is_meta:
+            return None
+        if any(weight.requires_grad for weight in head.parameters()):
+            return None
+        rows = head.weight
+        warning = native.untrained_tokens(
+            self._folder, len(rows), trained, lambda ids: rows[ids].float().tolist()
+        )
+        if warning and not (launch.current and launch.current.is_finetune):
+            # A script cannot set keys.
+            option = "and with PEFT's trainable_token_indices, which the starter sets with --lora_"
+            warning = warning.replace("--lora.", option)
+        return warning
+
     def _description(self) -> dict[str, object]:
         """What a model's description says about its data. See `description.py`."""
         template = self.chat_template if isinstance(self.chat_template, str) else None
@@ -138,7 +159,7 @@ def read_examples(
 
     Example:
         ```python
-        examples = elastic.read_examples("chats.jsonl", tokenizer, max_length=1024, reader=6)
+        examples = elastic.read_examples("chats.jsonl", tokenizer, max_length=1024, reader=7)
         collator = transformers.DataCollatorForSeq2Seq(tokenizer)
         batch = collator([examples[0], examples[1]])
         ```

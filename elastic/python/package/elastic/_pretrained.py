@@ -171,6 +171,27 @@ class Pretrained:
             targets += named
         return sorted(set(targets))
 
+    def lora_tokens(self, indices: str) -> dict[str, list[int]] | None:
+        """Selects rows of the embedding and the output head, for PEFT's `trainable_token_indices`.
+
+        Args:
+            indices: Token ids and Python slices, as in `lora.trainable_token_indices`. An empty
+                text selects none.
+
+        Example:
+            ```python
+            trainable_token_indices = source.lora_tokens("2,100:104")
+            ```
+        """
+        if not indices:
+            return None
+        embedding = self._skeleton.get_input_embeddings()
+        head = self._skeleton.get_output_embeddings()
+        ids = native.token_indices(indices, len(embedding.weight))
+        # PEFT gives a tied head the embedding's rows.
+        layers = [embedding] if head.weight is embedding.weight else [embedding, head]
+        return {name: ids for name, layer in self._skeleton.named_modules() if layer in layers}
+
     def tile_loss(self, trainer: Any, enable: bool | None = None) -> None:
         """Makes a trainer compute logits only where there is a label, for a few tokens at a time.
 

@@ -69,7 +69,7 @@ def run_examples_of_trainer() -> None:
     batch = run_example(elastic.read_examples, tokenizer=tokenizer)["batch"]
     assert len(batch["labels"]) == 2
     source = run_example(elastic.Pretrained)["source"]
-    for method in (source.load, source.lora_targets, source.save_processor):
+    for method in (source.load, source.lora_targets, source.lora_tokens, source.save_processor):
         run_example(method, source=source)
     args = LIBRARY.TrainingArguments("trainer", max_steps=1, report_to="none")
     run_example(source.save, source=source, trainer=LIBRARY.Trainer(source.load(), args))

@@ -4,17 +4,20 @@
 use std::path::Path;
 
 use anyhow::{Result, anyhow, bail};
-use config::{BASE_FOLDER, Config, chat::Prompter};
+use config::{BASE_FOLDER, Config};
 use dcp::{
     Checkpoint, Dir, Folder,
     convert::{Source, Tensor},
 };
 use hub::{
     merged::{VOCABULARY, each_row},
-    tokenizer::Tokenizer,
+    tokenizer::untrained::{self, Head},
 };
 
-use super::initial::{check, write_dcp};
+use super::{
+    dataset,
+    initial::{check, write_dcp},
+};
 use crate::{
     command::{
         bytes,
@@ -25,9 +28,6 @@ use crate::{
 
 /// Says where the weights came from, and that the folder is ours.
 const SOURCE_FILE: &str = "source.json";
-
-/// Rows that differ by less than this share of their norm count as the same.
-const SAME_ROW: f32 = 0.05;
 
 /// Whether an earlier start, which saved no checkpoint, has stored the weights of this model.
 pub(super) fn is_stored(config: &Config, folder: &Folder) -> Result<bool> {
@@ -98,7 +98,7 @@ pub(super) fn store(
     }
     let model = Selected { source, keep: &is_model };
     write(config, &model, continues, folder)?;
-    if let Some(warning) = untrained_end_of_turn(config, &model) {
+    if let Some(warning) = untrained_tokens(config, &model) {
         console::err(&format!("elastic: warning: {warning}"));
     }
     Ok(false)
@@ -141,36 +141,28 @@ pub(super) fn check_source(
     check(&source.tensors(), &config.outline()?).map(|()| None)
 }
 
-/// Warns if the end-of-turn token has nearly the same output row as other tokens, as is common in
-/// base models. Adapters on the blocks could then never learn to prefer it.
-fn untrained_end_of_turn(config: &Config, model: &dyn Source) -> Option<String> {
-    let assets = config.tokenizer_folder().filter(|_| config.sft.enable)?;
-    let (tokenizer, lora) = (Tokenizer::open(&assets).ok()?, config.extensions().ok()?.lora?);
-    let ends = Prompter::new(config, &tokenizer).ok()?.end_of_turn().tokens;
+/// Warns of the tokens in the loss that the frozen output head cannot tell from others.
+fn untrained_tokens(config: &Config, model: &dyn Source) -> Option<String> {
+    let lora = config.extensions().ok()?.lora?;
     if lora.target_modules.contains(&"output".into()) {
         return None;
     }
-    let mut frozen = ends.into_iter().filter(|id| !lora.tokens.contains(&(*id as usize)));
-    frozen.find_map(|id| untrained_token(id, &tokenizer, model))
-}
-
-/// Returns a warning if other tokens share the output row of token `id`.
-fn untrained_token(id: u32, tokenizer: &Tokenizer, model: &dyn Source) -> Option<String> {
-    let mut matrices = model.tensors().into_iter().filter(|it| VOCABULARY.contains(&&*it.fqn));
-    // By name, the head comes first. A model with tied weights may have only the embedding.
-    let head = matrices.next().filter(|head| u64::from(id) < head.shape[0])?;
-    let mut own: Vec<f32> = Vec::new();
-    each_row(model, &head, id.into()..u64::from(id) + 1, |row| own.extend(row)).ok()?;
-    let limit = own.iter().map(|x| (SAME_ROW * x).powi(2)).sum::<f32>();
-    let mut alike = 0;
-    let distance = |row: &[f32]| row.iter().zip(&own).map(|(x, y)| (x - y) * (x - y)).sum::<f32>();
-    each_row(model, &head, 0..head.shape[0], |row| alike += usize::from(distance(row) <= limit))
-        .ok()?;
-    (alike > 1).then_some(format!(
-        "{:?} ends a turn, but it is untrained: {alike} tokens share its output row, so LoRA cannot \
-         learn to stop. Start again with --fresh --lora.trainable_token_indices {id}",
-        tokenizer.token(id)?
-    ))
+    // A model with tied weights may have only the embedding.
+    let tensors = model.tensors();
+    let matrix =
+        VOCABULARY.iter().rev().find_map(|name| tensors.iter().find(|it| it.fqn == *name))?;
+    let read = |ids: &[u32]| {
+        let mut rows = Vec::new();
+        for run in ids.chunk_by(|a, b| a + 1 == *b) {
+            let first = u64::from(run[0]);
+            each_row(model, matrix, first..first + run.len() as u64, |row| rows.push(row.into()))?;
+        }
+        Ok(rows)
+    };
+    let head = Head { size: matrix.shape[0] as u32, trained: &lora.tokens, read: &read };
+    let folders = Vec::from_iter(dataset::entries(config).ok()?.into_iter().map(|entry| entry.1));
+    // Whatever cannot be read here is reported when the job needs it.
+    untrained::warning(&folders, &head).ok()?
 }
 
 /// Writes the frozen weights, and marks them if the job `continues` another job's adapters.

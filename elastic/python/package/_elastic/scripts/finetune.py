@@ -20,7 +20,7 @@ MODEL = "distilbert/distilgpt2"
 DATA = "data.jsonl"
 FROM_SCRATCH = False
 # The version of the rules that turn the data into tokens. A job must keep it.
-READER = 6
+READER = 7
 
 has_gpu = elastic.device().type == "cuda"
 parser = argparse.ArgumentParser(description=__doc__)
@@ -47,6 +47,7 @@ add("--lora_r", type=int, default=0, help="0 trains all weights")
 add("--lora_alpha", type=float, default=8)
 add("--lora_dropout", type=float, default=0.0)
 add("--lora_targets", default="all-linear", help="as in q_proj,v_proj")
+add("--lora_trainable_token_indices", default="", help="rows to train too, as in 2,100:104")
 add("--quantize", choices=["none", "nf4", "nf4-dq"], default="none", help="for QLoRA")
 add("--precision", choices=["float32", "bfloat16"], default="bfloat16" if has_gpu else "float32")
 add("--activation_checkpointing", choices=["none", "full", "auto"], help="auto is full if possible")
@@ -64,6 +65,10 @@ if args.batch_size % (args.micro_batch_size * args.devices):
     parser.error("--batch_size must be a multiple of --micro_batch_size times --devices")
 if args.quantize != "none" and not args.lora_r:
     parser.error("--quantize needs --lora_r")
+if args.lora_trainable_token_indices and not args.lora_r:
+    parser.error("--lora_trainable_token_indices needs --lora_r")
+if args.lora_trainable_token_indices and "lm_head" in args.lora_targets:
+    parser.error("lm_head cannot have both an adapter and trainable tokens: remove it as a target")
 if args.epochs is not None and args.epochs <= 0:
     parser.error("--epochs must be positive")
 if args.learning_rate is None:
@@ -73,7 +78,14 @@ if args.val_split_fraction is None:
 
 source = elastic.Pretrained(args.model, revision=args.revision, cache_folder=args.cache_folder)
 targets = source.lora_targets(args.lora_targets.split(",")) if args.lora_r else None
+token_rows = source.lora_tokens(args.lora_trainable_token_indices)
 tokenizer = source.tokenizer
+if tokenizer.pad_token is None:
+    raise ValueError(
+        f"the tokenizer of {args.model} has no end-of-sequence token, as with only a tekken.json: "
+        "give a folder with the model and a tokenizer_config.json that has its bos_token, "
+        "eos_token and chat_template"
+    )
 if args.chat_template:
     tokenizer.chat_template = args.chat_template.read_text(encoding="utf-8-sig")
 data = elastic.read_examples(
@@ -111,6 +123,7 @@ if args.lora_r:
         lora_alpha=args.lora_alpha,
         lora_dropout=args.lora_dropout,
         target_modules=targets,
+        trainable_token_indices=token_rows,
         # Without a task, the adapter records its model's class, for `peft.AutoPeftModel`.
         task_type="CAUSAL_LM" if model.config.get_text_config() is model.config else None,
     )

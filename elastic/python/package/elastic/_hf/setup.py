@@ -110,6 +110,7 @@ class Setup:
             for note in (*self.notes, *self.differences(), *self.rank_warnings()):
                 warn(note)
             self.note_short_examples()
+            self.warn_of_untrained_tokens()
         self.script, self.keys = self.job().build()
         self.progress.tracker = self.script.tracker
         self.owners = Owners(trainer, self.script.tracker)
@@ -143,6 +144,13 @@ class Setup:
                 warn(f"the model's step time cannot be estimated: {error!r}")
             # For `--print-examples`.
             self.keys["training.dataset_path"] = examples._folder
+
+    def warn_of_untrained_tokens(self) -> None:
+        run, examples = launch.current, self.trainer.train_dataset
+        is_resumed = self.stored and self.stored.has_trained
+        if isinstance(examples, Examples) and not is_resumed and (not run or run.has_weights):
+            if warning := examples._untrained_tokens(self.trainer.model):
+                warn(warning)
 
     def make_step(self) -> TrainingStep:
         common = (self.trainer, self.processes, self.is_legacy, self.shard)
