@@ -149,6 +149,11 @@ fn results() {
 }
 
 #[test]
+fn exports() {
+    pytest(&["test_exports.py"]);
+}
+
+#[test]
 fn manual() {
     pytest(&["test_manual.py"]);
 }

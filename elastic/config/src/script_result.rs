@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use common::{console, error::describe, print::counted};
 use dcp::{
     Checkpoint, Dir, Dtype,
@@ -23,7 +23,7 @@ use hub::{
     CONFIG_FILE, Files,
     assets::{self, Assets},
     peft,
-    published::{self, Model},
+    published::{self, Layout, Model},
 };
 use serde::Deserialize;
 use serde_json::json;
@@ -38,6 +38,20 @@ pub const OMITTED: &str = "omitted";
 pub const FOLDER: &str = "final";
 const ADAPTER_WEIGHTS: &str = "adapter_model.safetensors";
 const HEAD: &str = "lm_head.weight";
+/// Parts of the keys of a configuration that are known to change a model's logits.
+const DECISIVE: [&str; 11] = [
+    "layer",
+    "eps",
+    "rope",
+    "head",
+    "experts",
+    "tie_",
+    "window",
+    "_act",
+    "softcap",
+    "scal",
+    "multiplier",
+];
 
 /// What a script's model is made of. `_model/description.py` writes it.
 #[derive(Default, Deserialize)]
@@ -56,6 +70,16 @@ pub struct Description {
     adapter: Option<Adapter>,
     /// The keys of the model's configuration that the script has changed.
     changed: Vec<String>,
+    /// If there are any: the source's `config.json`, and the job's. Checkpoints up to 0.5.0 lack them.
+    configs: Option<[serde_json::Value; 2]>,
+    layout: Layout,
+    /// The checksums of the frozen weights that the checkpoint leaves out.
+    omitted: BTreeMap<String, String>,
+    /// A tensor of a layer that the configuration has, but the script's model lacks.
+    lacking: Option<String>,
+    /// The tensors come from `save_pretrained`, not from a checkpoint.
+    #[serde(skip)]
+    has_stored_names: bool,
     /// Whether the script has trained on answers, and the template that has formatted them. Both
     /// are unknown if it has tokenized its data itself.
     has_answers: Option<bool>,
@@ -148,17 +172,23 @@ impl Description {
         self.adapter.as_ref().is_some_and(|it| it.tensors.values().all(Option::is_some))
     }
 
-    /// Fails if the job's frozen weights are not those of its source, which its adapter needs.
-    pub fn check_source(&self) -> Result<()> {
+    /// Whether the adapter alone makes the source the job's model. Fails if the job's frozen
+    /// weights are lost.
+    pub fn is_adapter_enough(&self, checkpoint: &Checkpoint) -> Result<bool> {
         // Whatever needs the source reports that it cannot be read.
         let model = self.locate(Files::Everything).and_then(|folder| Model::open(&folder));
-        model.map_or(Ok(()), |model| model.check_frozen(&self.samples))
+        let Ok(model) = model else { return Ok(self.has_adapter()) };
+        let model = self.checked(model)?;
+        let is_lora = self.adapter.as_ref().is_some_and(|it| it.config.contains("\"LORA\""));
+        let is_changed =
+            || anyhow::Ok(self.configs.is_some() || !self.changes(&model, checkpoint)?.is_empty());
+        Ok(self.has_adapter() && !(is_lora && is_changed()?))
     }
 
     /// Writes a checkpoint's adapter for `PeftModel.from_pretrained`.
     pub fn export_adapter(
         &self,
-        checkpoint: Checkpoint,
+        checkpoint: &dyn Source,
         (folder, dtype): (&Path, Option<Dtype>),
         progress: Progress<'_>,
     ) -> Result<Report> {
@@ -171,9 +201,8 @@ impl Description {
                 counted(adapter.unsaved.len(), "parameter")
             ));
         }
-        let stored = BTreeMap::from_iter(
-            Source::tensors(&checkpoint).into_iter().map(|it| (it.fqn.clone(), it)),
-        );
+        let stored =
+            BTreeMap::from_iter(checkpoint.tensors().into_iter().map(|it| (it.fqn.clone(), it)));
         let tensor = |(name, own): (&String, &Option<String>)| {
             let stored = own.as_ref().and_then(|own| stored.get(own)).with_context(|| {
                 format!("it lacks the adapter's {name}: use the script's save_pretrained")
@@ -194,35 +223,38 @@ impl Description {
         target: &Target,
         progress: Progress<'_>,
     ) -> Result<Report> {
-        if target.source.is_none() && (self.has_answers.is_none() || !self.changed.is_empty()) {
-            let changed = self.changed.iter().map(|key| format!(" The job had another {key}."));
-            console::err(&format!(
-                "elastic: note: the result has the source's configuration, tokenizer, chat template \
-                 and stop tokens.{} To use the job's, give their folder to `elastic ckpt to-hf` as \
+        if target.source.is_none() && self.has_answers.is_none() {
+            console::err(
+                "elastic: note: the result has the source's tokenizer, chat template and stop \
+                 tokens. To use the job's, give their folder to `elastic ckpt to-hf` as \
                  --hf-assets-path",
-                String::from_iter(changed)
-            ));
+            );
         }
         let Some(Adapter { unsaved, .. }) = &self.adapter else {
             return self.write_model(Box::new(checkpoint), Assets::new(), target, progress);
         };
         if let [first, ..] = &unsaved[..] {
             bail!(
-                "{} is not a part of its adapter, so the result would lack it: merge the model in \
-                 the script, with PEFT's merge_and_unload()",
+                "{} is not a part of its adapter, so the result would lack it. Merge the model in \
+                 the script, as the manual's reference shows under Models, \"Merging with PEFT\"",
                 first.escape_debug()
             );
         }
         let scratch = tempfile::tempdir()?;
         let adapter = scratch.path().join("adapter");
         let without_files = Self { adapter: self.adapter.clone(), ..Self::default() };
-        without_files.export_adapter(checkpoint, (&adapter, None), &mut |_, _| ())?;
+        without_files.export_adapter(&checkpoint, (&adapter, None), &mut |_, _| ())?;
         let (model, files) = self.open(target.source)?;
+        let changes = self.changes(&model, &checkpoint)?;
+        let model = model.replace(Box::new(checkpoint), changes)?;
         self.write(model.merge(&adapter)?, files, target, progress)
     }
 
     /// Completes what `Trainer.save_model` has written to `saved`, in a new folder.
-    pub fn complete(&self, saved: &Path, folder: &Path) -> Result<Report> {
+    pub fn complete(mut self, saved: &Path, folder: &Path) -> Result<Report> {
+        // transformers has given the tensors their stored names.
+        self.layout.tensors.clear();
+        self.has_stored_names = true;
         let mut files = published::files(saved)?;
         let arguments = std::fs::read(saved.join("training_args.bin"));
         files.extend(arguments.map(|bytes| ("training_args.bin".into(), bytes)));
@@ -244,6 +276,14 @@ impl Description {
         let dir = Dir::at(folder)?;
         if dir.list().is_ok_and(|names| !names.is_empty()) {
             return Err(convert::Error::Exists(folder.to_owned()).into());
+        }
+        if !self.changed.is_empty() {
+            console::err(&format!(
+                "elastic: warning: the job had another {} than its source, which an adapter does \
+                 not record. Load the base model as the script does, or export a checkpoint with \
+                 `elastic ckpt to-hf`",
+                self.changed.join(", ").escape_debug()
+            ));
         }
         if self.has_answers.is_some() {
             match self.locate(Files::Description).and_then(|it| published::files(&it)) {
@@ -275,13 +315,39 @@ impl Description {
         progress: Progress<'_>,
     ) -> Result<Report> {
         let (model, source_files) = self.open(target.source)?;
-        let [is_frozen, is_tied] = [&self.frozen, &self.tied].map(|it| published::selector(it));
-        let name_of = |key: &str| {
-            let name = key.strip_prefix(&self.prefix).unwrap_or(key);
-            (is_model(key) && !is_frozen(name) && !is_tied(name)).then(|| name.to_owned())
-        };
+        let tied = self.tied.iter().filter(|name| !self.layout.tensors.contains_key(*name));
+        let model = model.without(&Vec::from_iter(tied.cloned()));
+        let changes = self.changes(&model, &*trained)?;
         files.extend(source_files);
-        self.write(model.replace(trained, name_of, &self.tied)?, files, target, progress)
+        self.write(model.replace(trained, changes)?, files, target, progress)
+    }
+
+    /// The tensors of `saved` that replace the model's, by their names in the loaded model.
+    fn changes(&self, model: &Model, saved: &dyn Source) -> Result<BTreeMap<String, Tensor>> {
+        let [is_frozen, is_tied] = [&self.frozen, &self.tied].map(|it| published::selector(it));
+        let all = BTreeMap::from_iter(saved.tensors().into_iter().map(|it| (it.fqn.clone(), it)));
+        let (mut tensors, mut others) = (BTreeMap::new(), all.clone());
+        for (name, key) in
+            self.layout.tensors.iter().filter_map(|(name, it)| Some((name, it.key.as_ref()?)))
+        {
+            tensors.extend(all.get(key).map(|it| (name.clone(), it.clone())));
+            others.remove(key);
+        }
+        for (key, tensor) in others.into_iter().filter(|_| self.adapter.is_none()) {
+            let name = key.strip_prefix(&self.prefix).unwrap_or(&key);
+            // Without its layout, a frozen tensor may only seem to differ from the stored one.
+            let is_wanted = !is_tied(name) && (self.has_stored_names || !is_frozen(name));
+            tensors.extend((is_model(&key) && is_wanted).then(|| (name.to_owned(), tensor)));
+        }
+        model.changes(saved, tensors, |name| self.adapter.is_none() && !is_frozen(name))
+    }
+
+    /// A model under its loaded names. Fails if its weights are not those that the job began with.
+    fn checked(&self, model: Model) -> Result<Model> {
+        let model = model.load(&self.layout)?;
+        model.check_samples(&self.samples)?;
+        model.check_omitted(&self.layout, &self.omitted)?;
+        Ok(model)
     }
 
     fn locate(&self, files: Files) -> Result<PathBuf> {
@@ -294,8 +360,7 @@ impl Description {
     /// show them to be an adapter's base, or the source has another vocabulary.
     fn open(&self, given: Option<&Path>) -> Result<(Model, Assets)> {
         let open = |folder: PathBuf| {
-            let model =
-                Model::open(&folder).and_then(|it| it.check_frozen(&self.samples).map(|()| it));
+            let model = Model::open(&folder).and_then(|it| self.checked(it));
             let model = model.with_context(|| folder.display().to_string())?;
             anyhow::Ok((model, published::files(&folder)?))
         };
@@ -344,7 +409,12 @@ impl Description {
         progress: Progress<'_>,
     ) -> Result<Report> {
         let stored = hub::parse(files.get(CONFIG_FILE).context("the model has no config.json")?)?;
-        let mut config = stored.clone();
+        let mut config = self.config(&stored, to.source)?;
+        if model.is_untied {
+            config["tie_word_embeddings"] = json!(false);
+            let text = config.get_mut("text_config").filter(|it| it.is_object());
+            text.into_iter().for_each(|it| it["tie_word_embeddings"] = json!(false));
+        }
         config.as_object_mut().map(|keys| keys.remove("quantization_config"));
         if let Some(dtype) = to.dtype {
             set_dtype(&mut config, dtype.torch_name());
@@ -357,8 +427,39 @@ impl Description {
             files.insert(CONFIG_FILE.into(), hub::pretty(&config));
         }
         self.add_prompt_format(&mut files);
-        let (weights, files) = (model.tensors(to.dtype), with_last(files, CONFIG_FILE));
+        let (weights, files) = (model.tensors(to.dtype)?, with_last(files, CONFIG_FILE));
         Ok(to_safetensors_folder(&weights, to.folder, to.shard_bytes, &files, progress)?)
+    }
+
+    /// The job's configuration, unless the user has `given` another one than the source's.
+    fn config(&self, found: &serde_json::Value, given: Option<&Path>) -> Result<serde_json::Value> {
+        let given = given.and_then(|it| hub::assets_folder(&it.to_string_lossy()).ok());
+        let is_given = given.is_some_and(|it| it.join(CONFIG_FILE).exists());
+        let keys = self.changed.join(", ").escape_debug().to_string();
+        let advice = "give a folder with the job's config.json as --hf-assets-path";
+        if let Some(name) = self.lacking.as_ref().filter(|_| !is_given) {
+            bail!(
+                "the script's model lacks {}, which its configuration has: {advice}",
+                name.escape_debug()
+            );
+        }
+        match &self.configs {
+            Some([source, own]) if own.is_object() && (!is_given || source == found) => {
+                return Ok(own.clone());
+            }
+            _ if keys.is_empty() => {}
+            _ if is_given => console::err(&format!(
+                "elastic: note: the result has the config.json of --hf-assets-path, which must have the job's {keys}"
+            )),
+            _ => {
+                let lost = format!(
+                    "the job had another {keys} than its source, and has not recorded the value: {advice}"
+                );
+                ensure!(!DECISIVE.iter().any(|part| keys.contains(part)), lost);
+                console::err(&format!("elastic: warning: {lost}"));
+            }
+        }
+        Ok(found.clone())
     }
 
     fn add_prompt_format(&self, files: &mut Assets) {

@@ -2,7 +2,7 @@
 
 use crate::convert::hugging_face::{Family, Row};
 
-pub use crate::convert::composed::{Composed, Origin};
+pub use crate::convert::composed::{Block, Composed, Origin};
 pub use crate::convert::{dequantize::Dequantized, omitted::omitted, reader::read_merged};
 pub use crate::folder::history::known_history;
 pub use crate::index::parts::INDEX_PARTS;

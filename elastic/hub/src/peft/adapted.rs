@@ -13,11 +13,15 @@ use dcp::{
 };
 
 use super::{
+    USE_PEFT,
     keys::{self, Part},
     settings::Settings,
     update::{Dora, Experts, Inputs, LowRank, Update, floats},
 };
 use crate::{merged::Read, published::Names};
+
+/// The model types whose experts transformers marks as `is_transposed`, as PEFT's factors then are.
+const TURNED_EXPERTS: [&str; 4] = ["aria", "aria_text", "ergo", "gpt_oss"];
 
 /// A view of the base model that merges the adapter on each read. Changed tensors are float32.
 pub(super) struct Adapted {
@@ -31,24 +35,33 @@ struct Changes {
     tensors: BTreeMap<String, (Tensor, Vec<Update>)>,
     /// Set if the base model has its published names, and any architecture.
     published: Option<Names>,
+    /// The layers with GPT-2's names are `[inputs, outputs]`. Other models give them to linear ones.
+    has_conv1d: bool,
+    has_turned_experts: bool,
 }
 
 /// The tensors that an adapter has for one module.
 pub(super) type Parts = BTreeMap<Part, Tensor>;
 
 impl Adapted {
-    /// Fails if a tensor of the adapter does not fit the model.
+    /// Fails if a tensor of the adapter does not fit the model. With a `model_type`, the model has
+    /// transformers' tensors instead of the engine's.
     pub(super) fn new(
         base: Box<dyn Source>,
         file: Rc<dyn Source + Sync>,
         modules: &BTreeMap<String, Parts>,
         settings: &Settings,
-        is_published: bool,
+        model_type: Option<&str>,
     ) -> Result<Self> {
         let entry = |tensor: Tensor| (tensor.fqn.clone(), (tensor, Vec::new()));
         let tensors = BTreeMap::from_iter(base.tensors().into_iter().map(entry));
-        let published = is_published.then(|| Names::new(tensors.keys()));
-        let mut changes = Changes { tensors, published };
+        let published = model_type.map(|_| Names::new(tensors.keys()));
+        let has_turned_experts = model_type.is_some_and(|it| TURNED_EXPERTS.contains(&it));
+        // PEFT's `fan_in_fan_out` only describes the last layer that it has adapted.
+        let has_conv1d = tensors.iter().any(|(name, (tensor, _))| {
+            name.ends_with(".c_attn.weight") && tensor.shape.first() < tensor.shape.last()
+        });
+        let mut changes = Changes { tensors, published, has_conv1d, has_turned_experts };
         for (module, parts) in modules {
             let module = keys::unwrapped(module);
             if let Err(error) = changes.add(&module, parts, settings) {
@@ -70,7 +83,7 @@ impl Changes {
                 return Ok(());
             }
             if parts.contains_key(&Part::Magnitude) {
-                bail!("has both DoRA and trained tokens: merge it with PEFT");
+                bail!("has both DoRA and trained tokens: {USE_PEFT}");
             }
         }
         let (Some(a), Some(b)) = (parts.get(&Part::A), parts.get(&Part::B)) else {
@@ -91,8 +104,8 @@ impl Changes {
         let is_parameter = settings.lists("target_parameters", &parameter);
         let scale = settings.scale(if is_parameter { &parameter } else { module }, a.shape[0]);
         let is_transposed = match self.published {
-            // Other models give GPT-2's names to linear layers.
-            Some(_) if !settings.is_on("fan_in_fan_out") => a.fqn.ends_with("lora_embedding_A"),
+            Some(_) if a.fqn.ends_with("lora_embedding_A") => true,
+            Some(_) if !self.has_conv1d && !settings.is_on("fan_in_fan_out") => false,
             _ => keys::is_transposed(module),
         };
         let mut product = vec![b.shape[0], a.shape[1]];
@@ -140,22 +153,39 @@ impl Changes {
         b: &Tensor,
         settings: &Settings,
     ) -> Result<()> {
-        let weight = |projection: &str| format!("{module}.*.{projection}.weight");
+        let is_published = self.published.is_some();
+        let weight = |projection: &str| match is_published {
+            true => format!("{module}.{projection}"),
+            false => format!("{module}.*.{projection}.weight"),
+        };
         let &[count @ (1..), dim, hidden] = &self.find(&weight("down_proj"))?.0.shape[..] else {
             bail!("is for experts, but the base model has none there");
         };
         let product = [b.shape[0], a.shape[1]];
-        let kinds = [("down_proj", [dim, hidden]), ("gate_up_proj", [2 * hidden, dim])];
+        let mut kinds = vec![("down_proj", [dim, hidden])];
+        for name in ["gate_up_proj", "up_proj", "gate_proj"].into_iter().filter(|_| is_published) {
+            let shape = self.find(&weight(name)).ok().and_then(|it| it.0.shape.last_chunk());
+            kinds.extend(shape.map(|shape| (name, *shape)));
+        }
+        kinds.extend((!is_published).then_some(("gate_up_proj", [2 * hidden, dim])));
         let fitting = |is_transposed: bool| {
             let shape = if is_transposed { [product[1], product[0]] } else { product };
-            let (parameter, _) = kinds.iter().find(|(_, expected)| *expected == shape)?;
-            Some((*parameter, is_transposed))
+            let all = kinds.iter().filter(|(_, expected)| *expected == shape);
+            let all = Vec::from_iter(all.map(|(parameter, _)| (*parameter, shape, is_transposed)));
+            (!all.is_empty()).then_some(all)
         };
-        // Either orientation may fit. PEFT transposes Llama 4's experts, so they try that first.
-        let is_llama4 = module.ends_with(".feed_forward.experts");
-        let found = fitting(is_llama4).or_else(|| fitting(!is_llama4));
-        let Some((parameter, is_transposed)) = found.filter(|_| a.shape[0].is_multiple_of(count))
-        else {
+        // Either orientation may fit. The engine has transposed Llama 4's experts.
+        let is_turned = match is_published {
+            true => self.has_turned_experts,
+            false => module.ends_with(".feed_forward.experts"),
+        };
+        let mut found = fitting(is_turned).or_else(|| fitting(!is_turned)).unwrap_or_default();
+        if found.len() > 1 {
+            found.retain(|it| settings.lists("target_parameters", &format!("{module}.{}", it.0)));
+            ensure!(found.len() == 1, "fits several weights of the experts: {USE_PEFT}");
+        }
+        let found = found.pop().filter(|_| a.shape[0].is_multiple_of(count));
+        let Some((parameter, [rows, columns], is_transposed)) = found else {
             bail!(
                 "has factors of the shapes {:?} and {:?}, which do not fit {count} experts with a \
                  down_proj of [{dim}, {hidden}]: is this its base model?",
@@ -169,9 +199,7 @@ impl Changes {
             Ok(_) => vec![(parameter, 0)],
             Err(_) => vec![("gate_proj", 0), ("up_proj", hidden)],
         };
-        let rows = if parameter == "down_proj" { dim } else { 2 * hidden / targets.len() as u64 };
-        let columns = if is_transposed { product[0] } else { product[1] };
-        let expected = [count, rows, columns];
+        let expected = [count, rows / targets.len() as u64, columns];
         for (projection, first_row) in targets {
             let (stored, updates) = self.find(&weight(projection))?;
             ensure!(stored.shape == expected, shape_mismatch(&expected, &stored.shape));
@@ -199,6 +227,9 @@ impl Changes {
                 ids.len(),
                 stored.shape
             );
+        }
+        if let Some(id) = ids.iter().find(|id| u64::from(**id) >= stored.shape[0]) {
+            bail!("has trained token {id}, but the base model has {} tokens", stored.shape[0]);
         }
         updates.push(Update::Tokens { rows: rows.clone(), ids: ids.to_vec() });
         Ok(())
@@ -344,7 +375,7 @@ mod tests {
                     "trainable_token_indices": [3, 1],
         });
         let settings = Settings::parse(config.to_string().as_bytes())?;
-        Adapted::new(Box::new(base), Rc::new(file), &modules, &settings, false)
+        Adapted::new(Box::new(base), Rc::new(file), &modules, &settings, None)
     }
 
     /// Ranks read their own shards of a large model.

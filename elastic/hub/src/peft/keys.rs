@@ -1,7 +1,15 @@
 //! Parses the tensor names in a PEFT adapter's file, and maps them to names in the base model.
 
 /// The embedding in transformers, by the last part of its name.
-const EMBEDDINGS: [&str; 2] = ["embed_tokens", "wte"];
+const EMBEDDINGS: [&str; 7] = [
+    "embed_tokens",
+    "wte",
+    "word_embeddings",
+    "embed_in",
+    "embeddings",
+    "tok_embeddings",
+    "tokens_embed",
+];
 pub(super) const HEAD: &str = "lm_head";
 /// The parts of a multimodal model that are not loaded.
 const VISION: [&str; 3] = ["vision_tower.", "vision_model.", "multi_modal_projector."];
@@ -88,7 +96,8 @@ pub(super) fn is_head(name: &str) -> bool {
 
 /// Whether a module's weight is `[inputs, outputs]`, as in embeddings and GPT-2's layers.
 pub(super) fn is_transposed(module: &str) -> bool {
-    is_embedding(module) || ["wpe", "c_attn", "c_proj", "c_fc"].contains(&last_part(module))
+    is_embedding(module)
+        || ["wpe", "c_attn", "q_attn", "c_proj", "c_fc"].contains(&last_part(module))
 }
 
 pub(super) fn last_part(name: &str) -> &str {

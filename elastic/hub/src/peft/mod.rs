@@ -29,13 +29,21 @@ use super::{
     assets::{self, Assets},
     left_out,
     merged::Changes,
-    published, weights,
+    published::Model,
+    weights,
 };
 
 /// The file that describes an adapter.
 pub const CONFIG_FILE: &str = "adapter_config.json";
 /// The files that may have its tensors, in PEFT's order of preference.
 const WEIGHTS_FILES: [&str; 2] = ["adapter_model.safetensors", "adapter_model.bin"];
+/// The advice for an adapter that is refused. `merge_and_unload()` alone changes tied weights twice.
+pub const USE_PEFT: &str = "use it with PEFT, or merge it as the manual's reference shows under \
+                            Models, \"Merging with PEFT\"";
+/// Model types that tie an embedding with the usual name to other tensors than `lm_head`.
+const OTHER_TIES: [&str; 5] = ["biogpt", "kosmos-2", "kosmos-2.5", "trocr", "whisper"];
+/// How the model types begin whose embedding module includes a norm.
+const NORMED: [&str; 2] = ["inkling", "muse_"];
 const BASE: &str = "base_model_name_or_path";
 
 /// Whether a folder has an adapter, and no whole model.
@@ -150,7 +158,7 @@ impl Adapter {
             _ => error.into(),
         })?;
         let Self { file, modules, settings, .. } = self;
-        Ok(Box::new(Adapted::new(Box::new(model), file, &modules, &settings, false)?))
+        Ok(Box::new(Adapted::new(Box::new(model), file, &modules, &settings, None)?))
     }
 }
 
@@ -161,37 +169,117 @@ pub fn base_name(folder: &Path) -> Result<(Option<String>, Option<String>)> {
 }
 
 /// Merges the adapter in `folder` into a model of any architecture.
-pub(super) fn merge_by_name(model: published::Model, folder: &Path) -> Result<published::Model> {
-    let settings = Settings::parse(&assets::read_file(&folder.join(CONFIG_FILE))?)?;
+pub(super) fn merge_by_name(mut model: Model, folder: &Path) -> Result<Model> {
+    let mut settings = Settings::parse(&assets::read_file(&folder.join(CONFIG_FILE))?)?;
     let open = || WeightFiles::open(&[folder.join(weights_file(folder))]);
     let file = Rc::new(open()?);
-    let text = model.config.get("text_config").unwrap_or(&model.config);
-    let is_tied = [&model.config, text].iter().any(|it| it["tie_word_embeddings"] == true)
-        || !model.weights.tensors().iter().any(|tensor| keys::is_head(&tensor.fqn));
-    let mut modules = BTreeMap::<String, Parts>::new();
+    let (mut modules, mut whole) = (BTreeMap::<String, Parts>::new(), BTreeMap::new());
     for tensor in file.tensors() {
-        let Some((name, part)) = keys::split(&tensor.fqn) else { continue };
-        let module = keys::unwrapped(name);
-        let last = keys::last_part(&module);
-        if is_tied && (is_vocabulary(&module) || last.contains("embed") && !last.contains("proj")) {
-            bail!(
-                "the adapter changes {}, but the model ties its embedding to its output head: \
-                 merge it with PEFT's merge_and_unload()",
-                module.escape_debug()
-            );
-        }
-        if part != Part::Whole {
-            modules.entry(name.to_owned()).or_default().insert(part, tensor.clone());
+        match keys::split(&tensor.fqn) {
+            Some((name, Part::Whole)) if keys::WRAPPED.iter().any(|it| name.contains(it)) => {}
+            Some((name, Part::Whole)) => drop(whole.insert(keys::unwrapped(name), tensor.clone())),
+            Some((name, part)) => {
+                modules.entry(name.to_owned()).or_default().insert(part, tensor.clone());
+            }
+            None => {}
         }
     }
-    let whole = |key: &str| {
-        let (name, part) = keys::split(key)?;
-        let is_extra = keys::WRAPPED.iter().any(|wrapped| name.contains(wrapped));
-        (part == Part::Whole && !is_extra).then(|| keys::unwrapped(name))
-    };
-    let mut model = model.replace(Box::new(open()?), whole, &[])?;
-    model.weights = Box::new(Adapted::new(model.weights, file, &modules, &settings, true)?);
+    let adapted = Vec::from_iter(modules.keys().map(|name| keys::unwrapped(name)));
+    let kind = model.config["model_type"].as_str().unwrap_or_default().to_owned();
+    if NORMED.iter().any(|it| kind.starts_with(it))
+        && adapted.iter().any(|it| keys::is_embedding(it))
+    {
+        bail!(
+            "the model normalizes its embedding, which PEFT's adapter of it bypasses, so no merged \
+             model gives the same results: use the adapter with PEFT, without merging it"
+        );
+    }
+    if model.ties.is_none() {
+        model.ties = Some(guess_ties(&model, adapted.iter().chain(whole.keys()))?);
+    }
+    let ties = Vec::from_iter(model.ties.clone().unwrap_or_default());
+    match &ties[..] {
+        [(head, embedding)] if keys::is_head(head) && keys::is_embedding(embedding) => {
+            let is_copy =
+                |name: &str| settings.lists("modules_to_save", name.trim_end_matches(".weight"));
+            let has_copy = whole.keys().any(|name| is_vocabulary(name) && is_copy(name));
+            let saved =
+                whole.iter().find(|(name, _)| keys::is_embedding(name)).map(|it| it.1.clone());
+            match tied_head(&mut settings, has_copy, &mut modules) {
+                Head::Unchanged
+                    if saved.is_some() || adapted.iter().any(|it| is_vocabulary(it)) =>
+                {
+                    whole.retain(|name, _| !keys::is_head(name));
+                    model = model.without(std::slice::from_ref(head));
+                }
+                Head::Unchanged => whole.retain(|name, _| !keys::is_head(name)),
+                origin => {
+                    if origin == Head::Embedding && !whole.keys().any(|name| keys::is_head(name)) {
+                        whole.extend(saved.map(|it| (head.clone(), it)));
+                    }
+                    model = model.untie();
+                }
+            }
+        }
+        _ => {
+            let is_tied = |name: &str| {
+                ties.iter().any(|(alias, first)| [alias, first].iter().any(|it| *it == name))
+            };
+            let changed = adapted.iter().find(|name| is_tied(&format!("{name}.weight")));
+            changed.map_or(Ok(()), |name| Err(refuse_tied(name)))?;
+        }
+    }
+    let experts = adapted.iter().filter(|name| name.ends_with(".experts"));
+    // Only experts without a gate still have an `up_proj` after the first round.
+    for name in ["gate_up_proj", "up_proj", "down_proj"] {
+        model = model.stack_experts(experts.clone().map(|module| format!("{module}.{name}")))?;
+    }
+    let mut model = model.replace(Box::new(open()?), whole)?;
+    model.weights = Box::new(Adapted::new(model.weights, file, &modules, &settings, Some(&kind))?);
     Ok(model)
+}
+
+/// The tie of a model's head, where no checkpoint describes it. Fails if one of the `changed` modules
+/// or tensors may be tied in another way.
+fn guess_ties<'a>(
+    model: &Model,
+    mut changed: impl Iterator<Item = &'a String> + Clone,
+) -> Result<BTreeMap<String, String>> {
+    let (config, tensors) = (&model.config, model.by_name());
+    let flags = [config, &config["text_config"]].map(|it| it["tie_word_embeddings"].as_bool());
+    let head = tensors.keys().find(|name| keys::is_head(name) && name.ends_with(".weight"));
+    let is_declared = flags.contains(&Some(true));
+    let may_be_tied = |name: &&String| {
+        let last = keys::last_part(name);
+        is_vocabulary(name)
+            || ["w", "shared"].contains(&last)
+            || last.contains("embed") && !last.contains("proj")
+    };
+    let name = changed.clone().find(may_be_tied).filter(|_| is_declared || head.is_none());
+    let Some(name) = name else { return Ok(BTreeMap::new()) };
+    let embeddings = Vec::from_iter(tensors.keys().filter(|name| keys::is_embedding(name)));
+    let is_usual = |name| ["embed_tokens", "wte"].contains(&keys::last_part(name));
+    let is_other = OTHER_TIES.iter().any(|kind| config["model_type"] == *kind)
+        || config["is_encoder_decoder"] == true
+        || !is_declared && flags.contains(&Some(false));
+    match embeddings[..] {
+        [only]
+            if !is_other
+                && (is_usual(only) || is_declared && changed.any(|it| keys::is_head(it))) =>
+        {
+            let outer = if only.starts_with("language_model.") { "language_model." } else { "" };
+            let head = head.cloned().unwrap_or(format!("{outer}{}.weight", keys::HEAD));
+            Ok(BTreeMap::from([(head, only.clone())]))
+        }
+        _ => Err(refuse_tied(name)),
+    }
+}
+
+fn refuse_tied(name: &str) -> anyhow::Error {
+    anyhow!(
+        "the adapter changes {}, which the model may tie to another tensor: {USE_PEFT}",
+        name.escape_debug()
+    )
 }
 
 fn is_vocabulary(name: &str) -> bool {

@@ -9,7 +9,7 @@ use serde::{
 use serde_json::Value;
 
 use super::{
-    CONFIG_FILE,
+    CONFIG_FILE, USE_PEFT,
     keys::{self, is_selected},
 };
 use crate::left_out::say_once;
@@ -37,7 +37,7 @@ impl Settings {
     pub(super) fn parse(file: &[u8]) -> Result<Self> {
         let config = crate::parse(file).context(CONFIG_FILE)?;
         let text = common::text::decode(file).unwrap_or_default();
-        let unsupported = |key| refusal(&config, key, "not supported; merge the adapter with PEFT");
+        let unsupported = |key| refusal(&config, key, &format!("not supported: {USE_PEFT}"));
         ensure!(config["peft_type"] == "LORA", unsupported("peft_type"));
         if let Some(key) = UNSUPPORTED.into_iter().find(|key| is_true(&config[key])) {
             bail!(unsupported(key));

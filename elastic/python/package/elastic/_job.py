@@ -122,11 +122,10 @@ class Job:
     def describe(self, state: State) -> dict[str, Any]:
         try:
             trained = [p for p in state.parameters if p.requires_grad]
-            described = describe(self.model, trained)
+            folder = os.fspath(self.weights) if self.weights and os.path.isdir(self.weights) else ""
+            described = describe(self.model, trained, folder)
             if described and self.weights is None:
                 described["samples"] = samples(self.model, trained)
-            elif described and os.path.isdir(self.weights or ""):
-                described |= {"source": os.path.abspath(self.weights or ""), "revision": None}
             return described
         except Exception as error:  # Training does not depend on it, whatever PEFT raises.
             note(f"`elastic ckpt` cannot export this model: {error!r}")

@@ -42,7 +42,7 @@ pub(super) fn to_peft(
 ) -> Result<Option<Report>, Error> {
     let Some(description) = described(source)? else { return Ok(None) };
     let (path, target) = (chosen(source)?, (target, export_dtype.map(dtype)));
-    description.export_adapter(opened(&path)?, target, progress).map(Some).map_err(about(&path))
+    description.export_adapter(&opened(&path)?, target, progress).map(Some).map_err(about(&path))
 }
 
 /// `None` if the engine's export applies.
@@ -89,8 +89,8 @@ pub(in crate::command) fn for_transformers(
         return Ok(Some(("load", result)));
     }
     let Some(description) = described(path)? else { return Ok(None) };
-    description.check_source().map_err(about(path))?;
-    Ok(Some((if description.has_adapter() { "to-peft" } else { "to-hf" }, path.to_owned())))
+    let is_enough = description.is_adapter_enough(&opened(&chosen(path)?)?).map_err(about(path))?;
+    Ok(Some((if is_enough { "to-peft" } else { "to-hf" }, path.to_owned())))
 }
 
 /// The local result of the fine-tune in a dump folder or a checkpoint folder, if it has finished.

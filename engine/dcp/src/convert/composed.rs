@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use super::reader::{Read, plain, read_bytes};
 use super::{Error, Reader, Source, Tensor};
-use crate::Region;
 use crate::load::convert::convert;
+use crate::region::{Layout, Runs, strides};
+use crate::{Dtype, Region};
 
 /// Where a tensor of a [`Composed`] is read.
 #[derive(Clone, Debug)]
@@ -14,8 +15,20 @@ pub struct Origin {
     pub source: usize,
     /// The tensor in that source.
     pub stored: Tensor,
-    /// For some rows of one matrix in a stack: the matrix's index, and the first row.
-    pub within: Option<[u64; 2]>,
+    /// Set if only a block comes from there. The tensor's other origins then give the rest.
+    pub within: Option<Block>,
+}
+
+/// The same elements in two tensors. The dimensions correspond from the last one on, and those that
+/// only one tensor has are of size 1.
+#[derive(Clone, Debug)]
+pub struct Block {
+    /// In the tensor that is read.
+    pub own: Region,
+    /// In its origin.
+    pub stored: Region,
+    /// The last two dimensions are swapped.
+    pub is_transposed: bool,
 }
 
 /// Reads each tensor from its [`Origin`], and casts it.
@@ -24,7 +37,7 @@ pub struct Composed<'a> {
     table: Table,
 }
 
-struct Table(BTreeMap<String, (Tensor, Origin)>);
+struct Table(BTreeMap<String, (Tensor, Vec<Origin>)>);
 
 impl<'a> Composed<'a> {
     /// Each origin must have its tensor's shape or more rows, and a dtype that can be cast to its own.
@@ -32,8 +45,34 @@ impl<'a> Composed<'a> {
         sources: Vec<Box<dyn Source + 'a>>,
         tensors: impl IntoIterator<Item = (Tensor, Origin)>,
     ) -> Self {
-        let entries = tensors.into_iter().map(|entry| (entry.0.fqn.clone(), entry));
-        Self { sources, table: Table(entries.collect()) }
+        let mut table = BTreeMap::new();
+        for (tensor, origin) in tensors {
+            table.entry(tensor.fqn.clone()).or_insert((tensor, Vec::new())).1.push(origin);
+        }
+        Self { sources, table: Table(table) }
+    }
+}
+
+impl Block {
+    /// The block as its origin sees it.
+    #[must_use]
+    pub fn reversed(&self) -> Self {
+        Self { own: self.stored.clone(), stored: self.own.clone(), ..*self }
+    }
+
+    /// For a `part` of the block: its region in the origin, and its layout once that is read.
+    fn locate(&self, part: &Region) -> (Region, Layout) {
+        let mut wanted = self.stored.clone();
+        let mut dims = Vec::from_iter((0..wanted.sizes.len()).rev());
+        dims[..2 * usize::from(self.is_transposed)].reverse();
+        let pairs = (0..part.sizes.len()).rev().zip(dims);
+        for (own, stored) in pairs.clone() {
+            wanted.offsets[stored] += part.offsets[own] - self.own.offsets[own];
+            wanted.sizes[stored] = part.sizes[own];
+        }
+        let (packed, mut steps) = (strides(&wanted.sizes), vec![0; part.sizes.len()]);
+        pairs.for_each(|(own, stored)| steps[own] = packed[stored]);
+        (wanted, Layout::strided(part, 0, steps))
     }
 }
 
@@ -45,19 +84,41 @@ impl Table {
         region: &Region,
         into: &mut [u8],
     ) -> Result<(), Error> {
-        let (tensor, origin) = self.0.get(name).ok_or_else(|| Error::Missing(name.into()))?;
-        let (read, stored, mut region) = (reads[origin.source], &origin.stored, region.clone());
-        if let Some([matrix, first_row]) = origin.within {
-            region.offsets[0] += first_row;
-            region.offsets.insert(0, matrix);
-            region.sizes.insert(0, 1);
+        let (tensor, origins) = self.0.get(name).ok_or_else(|| Error::Missing(name.into()))?;
+        for Origin { source, stored, within } in origins {
+            let read =
+                |region: &_, into: &mut _| cast(reads[*source], stored, region, tensor.dtype, into);
+            let Some(block) = within else { return read(region, into) };
+            let Some(part) = region.intersect(&block.own) else { continue };
+            let (wanted, layout) = block.locate(&part);
+            if part == *region && !block.is_transposed {
+                return read(&wanted, into);
+            }
+            let item = tensor.dtype.size();
+            let mut bytes = vec![0; part.elements() as usize * item];
+            read(&wanted, &mut bytes[..])?;
+            let runs = Runs::new(&part, &layout, &Layout::packed(region));
+            let length = runs.len as usize * item;
+            for (from, to) in runs.map(|(from, to)| (from as usize * item, to as usize * item)) {
+                into[to..][..length].copy_from_slice(&bytes[from..][..length]);
+            }
         }
-        if stored.dtype == tensor.dtype {
-            return read(stored, &region, into);
-        }
-        convert(stored.dtype, &read_bytes(read, stored, &region)?, tensor.dtype, into);
         Ok(())
     }
+}
+
+fn cast(
+    read: Read<'_>,
+    stored: &Tensor,
+    region: &Region,
+    to: Dtype,
+    into: &mut [u8],
+) -> Result<(), Error> {
+    if stored.dtype == to {
+        return read(stored, region, into);
+    }
+    convert(stored.dtype, &read_bytes(read, stored, region)?, to, into);
+    Ok(())
 }
 
 impl Source for Composed<'_> {

@@ -5,7 +5,6 @@
 
 import json
 import os
-import re
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
@@ -14,12 +13,11 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from .configuration import describe_configuration
 from .state import uncompiled
 
 # The attribute in which `Pretrained.load` leaves a model's commit.
 REVISION = "_elastic_revision"
-# Keys of a configuration that loading and training change, and that a result does not need.
-TRAINING_KEYS = re.compile("^_|^output_|dtype|_token_id|use_cache|quantization|drop|version")
 
 
 def find(model: nn.Module, module: str, kind: str) -> tuple[str, Any]:
@@ -30,8 +28,8 @@ def find(model: nn.Module, module: str, kind: str) -> tuple[str, Any]:
     return uncompiled(f"{path}.") if path else "", inner
 
 
-def describe(model: nn.Module, trained: Iterable[Tensor]) -> dict[str, Any]:
-    """Empty for other models."""
+def describe(model: nn.Module, trained: Iterable[Tensor], folder: str = "") -> dict[str, Any]:
+    """Empty for other models. A `folder` has the weights that replace the model's."""
     prefix, base = find(model, "transformers.modeling_utils", "PreTrainedModel")
     _, wrapper = find(model, "peft.peft_model", "PeftModel")
     names: dict[Tensor, list[str]] = {}
@@ -39,10 +37,10 @@ def describe(model: nn.Module, trained: Iterable[Tensor]) -> dict[str, Any]:
         names.setdefault(parameter, []).append(uncompiled(name))
     trained, description = set(trained), dict[str, Any]()
     if base is not None:
-        is_local = os.path.isdir(source := str(base.name_or_path or ""))
+        is_local = os.path.isdir(source := folder or str(base.name_or_path or ""))
         description["source"] = os.path.abspath(source) if is_local else source or None
-        description["revision"] = revision_of(base)
-        description["changed"] = changed_keys(base)
+        description["revision"] = revision = None if folder else revision_of(base)
+        description |= describe_configuration(base, source, revision, keys_of(model))
     if wrapper is not None or getattr(base, "peft_config", None):
         tuned = base if wrapper is None else wrapper
         adapter = describe_adapter(tuned, model, "vocab_size" in description.get("changed", ()))
@@ -96,15 +94,10 @@ def samples(model: nn.Module, trained: Iterable[Tensor]) -> dict[str, list[float
     return found
 
 
-def changed_keys(base: Any) -> list[str]:
-    """The keys of the text model's configuration that differ from the source's."""
-    with suppress(OSError, ValueError, AttributeError):
-        stored = type(base.config).from_pretrained(
-            base.name_or_path, revision=revision_of(base), local_files_only=True
-        )
-        old, new = (config.get_text_config().to_dict() for config in (stored, base.config))
-        return [key for key in old if new.get(key) != old[key] and not TRAINING_KEYS.search(key)]
-    return []
+def keys_of(model: nn.Module) -> dict[int, str]:
+    """The names in a checkpoint, by `id`. A tied parameter is saved under its first name."""
+    named = (*model.named_parameters(), *model.named_buffers())
+    return {id(tensor): uncompiled(key) for key, tensor in named}
 
 
 def describe_adapter(tuned: Any, model: nn.Module, saves_embedding: bool) -> dict[str, Any]:
@@ -122,9 +115,7 @@ def describe_adapter(tuned: Any, model: nn.Module, saves_embedding: bool) -> dic
         weight, *others = tuned.prompt_encoder[name].parameters()
         if not others and weight.shape == chosen["prompt_embeddings"].shape:
             chosen["prompt_embeddings"] = weight
-    # A tied parameter is saved under its first name.
-    named = (*model.named_parameters(), *model.named_buffers())
-    keys = {id(tensor): uncompiled(key) for key, tensor in named}
+    keys = keys_of(model)
     config = tuned.peft_config[name].to_dict() | {"inference_mode": True}
     if is_wrapper and config["task_type"] is None:
         kind = type(tuned.get_base_model())

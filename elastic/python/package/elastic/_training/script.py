@@ -346,7 +346,8 @@ class Script:
     def describe_save(self) -> tuple[list[str], list[str], str | None]:
         """The weights that a checkpoint may leave out, those that it does, and its description."""
         streams.report_dropped()  # After a stop or a notice, there is no later occasion.
-        description = json.dumps(self.described) if self.described else None
+        omitted = {"omitted": self.state.omitted}
+        description = json.dumps(self.described | omitted) if self.described else None
         return [*self.omissible], [*self.state.omitted], description
 
     def expect_frozen(self, skeleton: bytes, description: str | None) -> list[str]:
