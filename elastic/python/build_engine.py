@@ -101,9 +101,10 @@ class Engine:
         source, worker = self.package / "bindings/bindings.cpp", self.programs / "elastic-worker"
         source.parent.mkdir()
         source.write_text(bindings_source(self.ours, self.theirs, worker, self.first))
+        compiler = LIBTORCH["chosen_compiler"]()
         for release, torch in self.torches.items():
             code = self.scratch / f"{release}.o"
-            output_of(*LIBTORCH["compile_command"](["c++"], torch, release, source, code))
+            output_of(*LIBTORCH["compile_command"](compiler, torch, release, source, code))
 
     def link(self, cc: str) -> None:
         for release, torch in self.torches.items():

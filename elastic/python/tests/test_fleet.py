@@ -265,7 +265,7 @@ def test_campaign_a_fleet_stops_renting_nodes_that_its_job_refuses(fleet):
     assert (fleet.size(), len(fleet.gone), fleet.state()["ended"]) == (1, 4, None)
     [machine] = fleet.machines.values()
     assert machine.log().count("refused: the canary step") == 4
-    status = shell("elastic status --checkpoint-folder \"s3://my-bucket/Bob's run\"", 4)
+    status = shell('elastic status --checkpoint-folder "s3://my-bucket/Bob\'s run"', 4)
     assert re.search("nodes are being refused: i-.*package versions", status)
     shell(down)
 

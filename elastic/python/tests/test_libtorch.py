@@ -57,8 +57,8 @@ def rename_torch(elastic: Path, version: str) -> None:
 
 def test_another_torch_gets_its_bindings_once(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setenv("CXX", "no-compiler")
     elastic = package_with_engine(sys.executable)
+    monkeypatch.setenv("CXX", "no-compiler")
     worker = elastic.with_name("_elastic") / "bin/elastic-worker.bin"
     assert "libtorch" not in Process("readelf", "--dynamic", worker).finish()
     Process(elastic, "init").finish()
@@ -184,6 +184,18 @@ def gpu_canary(elastic: Path, python: Path | str) -> str:
     return re.findall(r'"arithmetic":"(\w+)', Path("outputs/nodes/n1/events.jsonl").read_text())[0]
 
 
+def check_the_version(python: Path, site: Path) -> None:
+    """The GPU canary hashes it. Here cuBLAS's version would make the canaries differ anyway."""
+    torch = libtorch.Torch(site / "torch")
+    bundled = site.glob(f"_elastic/bindings/{torch.release}/*.so")
+    [library] = [*bundled, *Path(os.environ["XDG_CACHE_HOME"]).glob("elastic/bindings/*/*.so")]
+    code = (
+        f"import ctypes, torch; version = ctypes.CDLL({str(library)!r}).elastic_torch_version;"
+        "version.restype = ctypes.c_char_p; print(version().decode())"
+    )
+    assert subprocess.check_output([python, "-c", code], text=True).strip() == torch.version
+
+
 def engine_tests() -> tuple[Path, list[str]]:
     """The engine's test program, which is already built, and rustc's flags for its crates."""
     host = subprocess.check_output(["rustc", "--print=host-tuple"], text=True).strip()
@@ -253,6 +265,7 @@ def test_campaign_one_wheel_runs_on_2_11_and_on_another_torch(monkeypatch, tmp_p
         is_bundled = libtorch.Torch(site / "torch").release in libtorch.BUNDLED
         assert (tmp_path / "cache/elastic/bindings").exists() != is_bundled
         canaries.append(gpu_canary(elastic, python))
+        check_the_version(programs / "python", site)
         check_parity(programs / "python", site)
         check_a_script_model(elastic)
     assert canaries[0] == gpu_canary(ELASTIC, sys.executable) != canaries[1]

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -17,6 +18,7 @@ from test_spot_page import alerts  # noqa: F401
 SCRIPT = ["transformers", "accelerate", "peft"]
 FLA = "flash-linear-attention"
 GIT = {"direct_url.json": '{"url": "https://example.com/it", "vcs_info": {}}'}
+FILE = {"direct_url.json": '{"url": "file:///it.whl", "archive_info": {}}'}
 CONDA = {"direct_url.json": '{"url": "file:///conda/work", "dir_info": {}}', "INSTALLER": "conda"}
 # Real releases, with their dependencies among each other.
 TORCH = ("2.11.0", "triton==3.6.0")
@@ -42,6 +44,34 @@ CASES = {
     "nightly": ({"torch": ("2.17.0.dev20270101+cu130",)}, "", {}, "torch==2.16.0", "nightly"),
     "ngc": ({"torch": ("2.9.0a0+145a3a7bda.nv25.10",)}, "", {}, "torch==2.11.0", "NGC"),
     "old nccl": (VISION, "torchvision", {}, "torch==2.11.0 torchvision== triton==", "NCCL"),
+    "a lower bound": (VISION, "torchvision>=0.15", {}, "torch==2.11.0 torchvision==", "NCCL"),
+    "ngc's vision": (
+        {"torchvision": ("0.24.0a0+094e7af5", "torch")},
+        "torchvision",
+        {},
+        "torch==2.11.0 torchvision==",
+        "NGC",
+    ),
+    "own triton": ({"triton": ("3.7.1",)}, "", {}, "torch==2.11.0 triton==", "rules out"),
+    "open triton": ({"torch": ("2.16.0+cpu",)}, "triton>=3", {}, "triton==3.9.0", None),
+    "a new dependency": (
+        {
+            "transformers": (*NEWER["transformers"], "huggingface-hub>=1.5,<3"),
+            "tokenizers": ("0.23.3",),
+            "huggingface-hub": ("2.0.0",),
+        },
+        "huggingface-hub>=0.20",
+        {"earlier": EARLIER},
+        "transformers==4.57.1 tokenizers==0.22.1 huggingface-hub==",
+        "they keep those of fleet",
+    ),
+    "a newer package": (
+        NEWER | {"trl": ("1.20.0", "transformers>=5")},
+        "trl>=1.20",
+        {"earlier": EARLIER},
+        "trl==1.20.0 transformers==5.27.1 tokenizers==0.23.3",
+        "round differently",
+    ),
     "old engine": ({"torch": ("2.9.1",)}, "", ENGINE, "torch==2.11.0", "the engine needs"),
     "old numpy": ({"numpy": ("1.24.4",)}, "", {}, "numpy==2.4.6", "Python 3.12"),
     "from git": (
@@ -51,6 +81,7 @@ CASES = {
         "transformers==5.27.1 tokenizers==0.23.3 peft==0.17.1",
         "from source",
     ),
+    "from a file": ({"peft": ("0.17.1", FILE)}, "peft", {}, "peft==0.22.0", "from a file"),
     "another version": (
         {},
         "transformers==5.27.0",
@@ -97,7 +128,7 @@ CASES = {
 
 def install(packages, folder="site"):
     for name, (version, *more) in packages.items():
-        info = Path(folder, f"{name}-0.dist-info")
+        info = Path(folder, f"{name.replace('-', '_')}-0.dist-info")
         info.mkdir(parents=True, exist_ok=True)
         needs = [f"Requires-Dist: {it}" for it in more if isinstance(it, str)]
         files = {"METADATA": "\n".join([f"Name: {name}", f"Version: {version}", *needs])}
@@ -186,6 +217,13 @@ LINES = {
     "--constraint more.txt": "need an --include",
     "-r vendor/nested.txt": "vendor/nested.txt has paths",
     "--extra-index-url http://localhost:3141/simple": "a server on this machine",
+    "--pre --extra-index-url https://download.pytorch.org/whl/cpu": "without CUDA",
+    "--prefer-binary --find-links /opt/wheels": "paths that the nodes lack",
+    "https://example.com/flash_attn-2.8.3-cp310-cp310-linux_x86_64.whl": "another Python",
+    "https://example.com/lib-1-py3-none-macosx_11_0_arm64.whl": "another Python",
+    "https://example.com/lib-1-cp312-cp312-manylinux_2_28_x86_64.whl": None,
+    "https://example.com/lib-1-cp39-abi3-linux_x86_64.whl": None,
+    "./vendor/données": None,
     "--no-index": "from PyPI",
     f"-e git+ssh://git@example.com/me/lib.git@{COMMIT}#egg=lib": "SSH key",
     "git+https://example.com/me/lib": "no commit",
@@ -232,7 +270,8 @@ def write(folder, torch, flags=""):
     # `python -m` looks in the current folder first.
     install({"torch": (torch,)}, ".")
     Path(WHEEL).touch()
-    said = elastic(f"{COMMAND} {flags}".replace("init fleet", f"init {folder}"))
+    command = re.sub(r" --checkpoint.folder[ =]\S+", "", COMMAND) if flags else COMMAND
+    said = elastic(f"{command} {flags}".replace("init fleet", f"init {folder}"))
     [pin] = [it for it in Path(folder, "pins.txt").read_text().split() if "torch==" in it]
     return pin.partition("==")[2], said
 
@@ -266,7 +305,8 @@ def test_campaign_new_files_keep_the_pins_of_the_latest_launch():
 
     launch("20270101T000000", run_sh="", ready="true")
     assert write("engine", "2.16.0", bucket)[0] == "2.11.0"
-    script = f"{COMMAND} {bucket} --include text.txt".replace("job.toml", "train.py")
+    script = re.sub(r"--checkpoint.folder[ =]\S+", f"{bucket} --include text.txt", COMMAND)
+    script = script.replace("job.toml", "train.py")
     assert "launches/20270101T000000 fixed no versions" in elastic(script)
     launch("20270102T000000", pins_txt="torch==2.14.1\n", ready="true")
     launch("20270103T000000", pins_txt="torch==2.15.0\n")

@@ -157,8 +157,8 @@ fn libtorch(config: &Config, uses_gpus: bool) -> Finding {
     let note = if config.elastic.worker_bin.is_none() { prepare_engine()? } else { None };
     let [device, stderr] = ask_engine(config, "device").map_err(|error| {
         anyhow!(
-            "{}. Keep elastic-worker next to elastic, and add the lib folder of torch 2.11 to \
-             LD_LIBRARY_PATH",
+            "{}. Keep elastic-worker next to elastic. If cargo built it, add the lib folder of torch \
+             2.11 to LD_LIBRARY_PATH",
             describe(error)
         )
     })?;

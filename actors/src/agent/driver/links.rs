@@ -85,8 +85,8 @@ impl Links {
                 if self.other_releases.insert(addr) {
                     let line = format!("cannot connect to the node at {addr}: {reason}");
                     let _ = notices.try_send(Notice::Warning(line));
-                    return Some(Input::OtherRelease(reason));
                 }
+                return Some(Input::OtherRelease(reason));
             }
         }
         None

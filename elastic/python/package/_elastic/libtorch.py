@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
 
-# The oldest and the newest tested release. `make wheel` includes the bindings for both.
+# The oldest and the newest tested release. A portable wheel has the bindings for both.
 BUNDLED = ("2.11", "2.16")
 LIBRARY = "libelastic_torch.so"
 # The wheel's build writes the source, and a folder for each release that it compiles for.
@@ -62,6 +62,10 @@ def installed() -> Torch | None:
         return None
 
 
+def chosen_compiler() -> list[str]:
+    return shlex.split(os.environ.get("CXX", "")) or ["c++"]
+
+
 def compile_command(
     compiler: Sequence[str], torch: Path, release: str, source: Path, output: Path
 ) -> list[str]:
@@ -82,9 +86,9 @@ class Unavailable(Exception):
 
 
 def compile_into_cache(torch: Torch, library: Path) -> None:
-    compiler = shlex.split(os.environ.get("CXX", "")) or ["c++"]
+    compiler = chosen_compiler()
     needs = f"the built-in engine must be compiled once for torch {torch.version}"
-    instead = f"Or install torch {BUNDLED[0]} or {BUNDLED[1]}, for which `make wheel` compiles it"
+    instead = f"Or install torch {BUNDLED[0]} or {BUNDLED[1]}, for which a portable wheel has it"
     if not shutil.which(compiler[0]):
         raise Unavailable(
             f"{needs}, but the compiler `{compiler[0]}` is missing: install g++ 11 or newer "

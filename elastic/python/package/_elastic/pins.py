@@ -82,7 +82,7 @@ def installed(name: str) -> Installed | None:
             Version(about["Version"]),
             {canonicalize_name(it.name): it.specifier for it in needed},
             NODE_PYTHON in SpecifierSet((about.get_all("Requires-Python") or [""])[0]),
-            not is_conda and bool(origin.keys() & {"vcs_info", "dir_info"}),
+            not is_conda and bool(origin),
         )
     except (metadata.PackageNotFoundError, ValueError, TypeError):
         return None
@@ -136,7 +136,7 @@ class Choice:
         """Why nodes cannot install or use a version."""
         oldest, user = self.request.oldest_torch
         here = installed(name)
-        if version.is_devrelease or name == "torch" and version.is_prerelease:
+        if version.is_devrelease or version.is_prerelease and (name == "torch" or version.local):
             return "PyPI has no nightly, NGC or source builds"
         if name == "torch" and version < Version(oldest):
             return f"{user} needs torch {oldest} or newer"
@@ -187,37 +187,57 @@ class Choice:
 
     def give_way(self) -> bool:
         """Drops one version that conflicts with another. Returns whether there was one."""
-
-        def rank(name: str) -> tuple[bool, ...]:
-            required, pin = self.required[name], self.pin(name)
-            return not pin, bool(required), pin == self.earlier.get(name), name == "torch"
-
         for name in self.choices:
             here = installed(name)
             for other, needed in here.dependencies.items() if here else ():
-                free = [it for it in (other, name) if self.pin(it) and not exact(self.required[it])]
-                if other in self.choices and free and self.conflicts(name, other, needed):
-                    # If the package itself is open, pip takes a version that fits the other.
-                    if self.pin(name) or self.required[name] or name in self.by_url:
-                        del self.choices[min(free, key=rank)][0]
+                if other in self.choices and self.conflicts(name, other, needed):
+                    if weaker := self.weaker(name, other):
+                        del self.choices[weaker][0]
                         return True
         return False
 
+    def weaker(self, name: str, other: str) -> str | None:
+        """Which of a package and its dependency loses its pin, if any can."""
+        bound, other_bound = self.required[name], self.required[other]
+        # A lower bound may ask for a newer dependency, but must not decide the job's torch.
+        is_bound = has_upper_bound(bound) or (bool(bound) and other != "torch")
+        if not (self.pin(name) or is_bound or name in self.by_url):
+            return None  # pip takes a version that fits the dependency.
+        was_pinned = self.pin(other) == self.earlier.get(other)
+        claims = {
+            other: (has_upper_bound(other_bound), was_pinned, other == "torch"),
+            name: (is_bound, name in self.earlier, name == "torch"),
+        }
+        free = [it for it in claims if self.pin(it) and not exact(self.required[it])]
+        return min(free, key=claims.__getitem__, default=None)
+
     def add_kernels(self) -> None:
         """Adds the versions that follow from torch's and from transformers'."""
-        torch, here = self.pin("torch"), installed("torch")
-        if torch and not self.required["triton"] and "triton" not in self.by_url:
-            is_local = torch == self.local("torch") and here and "triton" in here.dependencies
-            versions = [
-                self.earlier.get("triton") if torch == self.earlier.get("torch") else None,
-                self.local("triton") if is_local else None,
-                TRITON.get((torch.major, torch.minor)),
-            ]
-            self.choices["triton"] = [Version(str(it)) for it in versions if it]
+        torch = self.pin("torch")
+        if torch and not exact(self.required["triton"]) and "triton" not in self.by_url:
+            self.choices["triton"] = self.tritons(torch)
         if FLA in self.request.packages and FLA not in self.by_url:
             fits = (self.pin("transformers") or "0") in SpecifierSet(">=5.6.2,<6")
             default = self.pin("fla-core") or Version("0.6.2" if fits else "0.5.2")
             self.choices[FLA] += [default] if default in self.required[FLA] else []
+
+    def tritons(self, torch: Version) -> list[Version]:
+        """The versions of Triton that are known to fit `torch`."""
+        versions = [self.earlier.get("triton") if torch == self.earlier.get("torch") else None]
+        here, local = installed("torch"), self.local("triton")
+        if here and local and torch == self.local("torch") and "triton" in here.dependencies:
+            if local in here.dependencies["triton"]:
+                versions.append(local)
+            else:
+                why = f"torch {torch} rules out this machine's version, so the nodes get another"
+                self.problems[why].append(f"triton {local}")
+        tested = TRITON.get((torch.major, torch.minor))
+        versions.append(Version(tested) if tested else None)
+        fitting = [it for it in versions if it and it in self.required["triton"]]
+        if not fitting and torch.release >= min(TRITON):
+            why = f"torch {torch} leaves a version open: name it in requirements.txt"
+            self.problems[why].append("triton")
+        return fitting
 
     def check_requirements(self) -> None:
         file, problems, indexes = self.request.requirements, self.problems, self.file.indexes
@@ -252,7 +272,7 @@ class Choice:
         if pin and pin == earlier:
             why = f"they keep those of {place}. To change one, name it in requirements.txt"
         elif here.is_from_source:
-            why = "these were installed from source. Name the source in requirements.txt"
+            why = "these were installed from a file or from source. Name that in requirements.txt"
         else:
             why = self.flaw(name, here.version) or (
                 "these may not fit requirements.txt or the other versions. To try the nodes' "

@@ -17,6 +17,7 @@ NODE = {
     "extra": "",
 }
 OPTION = re.compile(r"(--[\w-]+|-\w)[\s=]*(.*)")
+NAME = re.compile(r"[^\W_][\w-]*[^\W_]", re.ASCII)
 NESTED = ("-r", "--requirement", "-c", "--constraint")
 INDEXES = ("-i", "--index-url", "--extra-index-url", "-f", "--find-links")
 ARCHIVES = (".whl", ".zip", ".tar.gz")
@@ -24,6 +25,13 @@ ARCHIVES = (".whl", ".zip", ".tar.gz")
 
 def applies(requirement: Requirement) -> bool:
     return not requirement.marker or requirement.marker.evaluate(NODE)
+
+
+def is_foreign_wheel(source: str) -> bool:
+    tags = re.search(r"-([\w.]+)-(\w+)-([\w.]+)\.whl(#|$)", source)
+    return tags is not None and not re.fullmatch(
+        r"(.*(py3|cp312).*-\w+|cp3\d+-abi3)-(any|.*linux.*x86_64)", "-".join(tags.groups()[:3])
+    )
 
 
 @dataclass
@@ -48,7 +56,10 @@ class Requirements:
         lines = "\n".join(re.sub(r"(^|\s)#.*", "", line) for line in text.splitlines())
         for line in filter(None, map(str.strip, lines.replace("\\\n", " ").splitlines())):
             line, *options = re.split(r"\s+(?=--)", line)
-            problem = self.add(line, os.path.dirname(file), is_constraint)
+            # pip reads every option of a line that names no package.
+            parts = [line, *options] if line.startswith("-") else [line]
+            problems = [self.add(it, os.path.dirname(file), is_constraint) for it in parts]
+            problem, line = next(filter(None, problems), None), " ".join(parts)
             if any(option.startswith("--hash") for option in options):
                 problem = "has hashes, so pip refuses the wheel: export it without hashes"
             elif not set(re.findall(r"\$\{(\w+)}", line)).issubset(self.secrets):
@@ -79,7 +90,7 @@ class Requirements:
             value = re.split(r"\s*;\s|\[[\w,\s-]*]$", value)[0]
             # The last part of a path or URL is mostly the package's name.
             name = re.split(r"[@#]|\.git\b|-\d", re.split("/|#egg=", value.rstrip("/"))[-1])[0]
-            requirement = Requirement(name if re.fullmatch(r"[^\W_][\w-]*\w", name) else "unnamed")
+            requirement = Requirement(name if NAME.fullmatch(name) else "unnamed")
             requirement.url = value
         else:
             try:
@@ -103,6 +114,8 @@ class Requirements:
             return "needs this machine's SSH key: use https"
         if source.startswith("git+http") and not re.search(r"@[0-9a-f]{7,40}\b|@v?\d", source):
             return "names no commit, so later nodes may get other code: add @COMMIT"
+        if is_foreign_wheel(source):
+            return "has wheels for another Python or system than the nodes' 3.12 on Linux x86-64"
         if "://" in path:
             return None
         if path.startswith(("/", "~")) or ".." in Path(os.path.normpath(path)).parts:

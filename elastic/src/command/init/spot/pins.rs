@@ -52,6 +52,16 @@ impl Job {
                  requirements.txt"
             )),
             Some(Earlier { pins: pins @ None, .. }) => *pins = Some(ENGINE_PINS.into()),
+            // A custom worker links to the libtorch that it was built with.
+            None if self.config.elastic.worker_bin.is_some() => {
+                let (place, pins) = ("elastic.worker_bin".into(), Some(ENGINE_PINS.into()));
+                earlier = Some(Earlier { place, pins });
+            }
+            None if planned.data.stored.is_some() => warnings.push(format!(
+                "{checkpoints} has a job, but no earlier files of its fleet were found. If it began \
+                 with other versions than {FILE} has, which may round differently, name them in \
+                 requirements.txt. The engine of 0.5.0 had torch==2.11.0"
+            )),
             _ => {}
         }
         let (place, earlier) = earlier.map_or((None, None), |it| (Some(it.place), it.pins));
