@@ -169,7 +169,18 @@ def check_templates(elastic: str) -> None:
     shared = {"conversations": [{"from": names[t["role"]], "value": t["content"]} for t in turns]}
     assert prepared(CHATML, shared) == [completions(tokenizer, turns, [1, 3])]
     expected = [completions(tokenizer, turns[:4], [1, 3])]
-    assert prepared(LAST_QUESTION, {"messages": turns[:4]}) == expected
+    assert (
+        prepared(LAST_QUESTION, {"messages": turns[:4]}, "--training.dataset_reader 6") == expected
+    )
+    # A server marks each question in turn as the last one.
+    found, expected = prepared(LAST_QUESTION, {"messages": turns[:4]}), []
+    for turn in (1, 3):
+        prompt = tokenizer.apply_chat_template(turns[:turn], add_generation_prompt=True)[
+            "input_ids"
+        ]
+        answer = tokenizer.encode(turns[turn]["content"] + "</s>\n", add_special_tokens=False)
+        expected.append((prompt + answer, [0] * len(prompt) + [1] * len(answer)))
+    assert found == sorted(expected), (found, expected)
     assert prepared(REWRITING, {"messages": turns}) == sorted(
         completions(tokenizer, turns[: turn + 1], [turn]) for turn in [1, 3]
     )

@@ -38,6 +38,7 @@ pub const OMITTED: &str = "omitted";
 pub const FOLDER: &str = "final";
 const ADAPTER_WEIGHTS: &str = "adapter_model.safetensors";
 const HEAD: &str = "lm_head.weight";
+const GIVE_CONFIG: &str = "give a folder with the job's config.json as --hf-assets-path";
 /// Parts of the keys of a configuration that are known to change a model's logits.
 const DECISIVE: [&str; 11] = [
     "layer",
@@ -70,13 +71,15 @@ pub struct Description {
     adapter: Option<Adapter>,
     /// The keys of the model's configuration that the script has changed.
     changed: Vec<String>,
-    /// If there are any: the source's `config.json`, and the job's. Checkpoints up to 0.5.0 lack them.
-    configs: Option<[serde_json::Value; 2]>,
+    /// The job's `config.json`, if it may differ from the source's. Checkpoints up to 0.5.0 lack it.
+    config: Option<serde_json::Value>,
     layout: Layout,
     /// The checksums of the frozen weights that the checkpoint leaves out.
     omitted: BTreeMap<String, String>,
     /// A tensor of a layer that the configuration has, but the script's model lacks.
     lacking: Option<String>,
+    /// The number of layers in that configuration.
+    layers: Option<u64>,
     /// The tensors come from `save_pretrained`, not from a checkpoint.
     #[serde(skip)]
     has_stored_names: bool,
@@ -180,8 +183,12 @@ impl Description {
         let Ok(model) = model else { return Ok(self.has_adapter()) };
         let model = self.checked(model)?;
         let is_lora = self.adapter.as_ref().is_some_and(|it| it.config.contains("\"LORA\""));
-        let is_changed =
-            || anyhow::Ok(self.configs.is_some() || !self.changes(&model, checkpoint)?.is_empty());
+        let is_changed = || {
+            anyhow::Ok(
+                !self.changed.is_empty() && self.config.is_some()
+                    || !self.changes(&model, checkpoint)?.is_empty(),
+            )
+        };
         Ok(self.has_adapter() && !(is_lora && is_changed()?))
     }
 
@@ -431,35 +438,79 @@ impl Description {
         Ok(to_safetensors_folder(&weights, to.folder, to.shard_bytes, &files, progress)?)
     }
 
-    /// The job's configuration, unless the user has `given` another one than the source's.
+    /// The job's configuration, unless the one that was `found`, in the source or in a `given` folder,
+    /// has the job's values.
     fn config(&self, found: &serde_json::Value, given: Option<&Path>) -> Result<serde_json::Value> {
         let given = given.and_then(|it| hub::assets_folder(&it.to_string_lossy()).ok());
         let is_given = given.is_some_and(|it| it.join(CONFIG_FILE).exists());
-        let keys = self.changed.join(", ").escape_debug().to_string();
-        let advice = "give a folder with the job's config.json as --hf-assets-path";
-        if let Some(name) = self.lacking.as_ref().filter(|_| !is_given) {
+        if let Some(name) = &self.lacking
+            && !(is_given && self.layer_counts_differ(found))
+        {
             bail!(
-                "the script's model lacks {}, which its configuration has: {advice}",
+                "the script's model lacks {}, which its configuration has: {GIVE_CONFIG}",
                 name.escape_debug()
             );
         }
-        match &self.configs {
-            Some([source, own]) if own.is_object() && (!is_given || source == found) => {
-                return Ok(own.clone());
-            }
-            _ if keys.is_empty() => {}
-            _ if is_given => console::err(&format!(
-                "elastic: note: the result has the config.json of --hf-assets-path, which must have the job's {keys}"
-            )),
-            _ => {
-                let lost = format!(
-                    "the job had another {keys} than its source, and has not recorded the value: {advice}"
-                );
-                ensure!(!DECISIVE.iter().any(|part| keys.contains(part)), lost);
-                console::err(&format!("elastic: warning: {lost}"));
-            }
+        // 0.5.0 listed the nested configurations of some models that nobody had changed.
+        let changed = Vec::from_iter(self.changed.iter().filter(|key| !key.ends_with("_config")));
+        let keys =
+            Vec::from_iter(changed.iter().map(|key| key.escape_debug().to_string())).join(", ");
+        let Some(own) = self.config.as_ref().filter(|own| own["model_type"] == found["model_type"])
+        else {
+            self.check_unrecorded(&keys, is_given)?;
+            return Ok(found.clone());
+        };
+        let has_value = |key: &&String| {
+            own[key] == found[key] && own["text_config"][key] == found["text_config"][key]
+        };
+        if is_given && changed.iter().all(has_value) {
+            return Ok(found.clone());
         }
-        Ok(found.clone())
+        if is_given {
+            console::err(&format!(
+                "elastic: warning: the config.json of --hf-assets-path lacks the job's {keys}, so the \
+                 result has the job's configuration instead"
+            ));
+        } else if !keys.is_empty() {
+            console::err(&format!("elastic: note: the result has the job's {keys}"));
+        }
+        Ok(own.clone())
+    }
+
+    /// Whether a configuration has another number of layers than the one that the job began with.
+    fn layer_counts_differ(&self, config: &serde_json::Value) -> bool {
+        let text = config.get("text_config").unwrap_or(config);
+        ["num_hidden_layers", "n_layer", "n_layers", "num_layers"]
+            .iter()
+            .any(|key| text[key].as_u64().is_some_and(|count| Some(count) != self.layers))
+    }
+
+    /// Refuses to go on without the job's configuration, if its changed `keys` may matter.
+    fn check_unrecorded(&self, keys: &str, is_given: bool) -> Result<()> {
+        if is_given {
+            if !keys.is_empty() {
+                console::err(&format!(
+                    "elastic: note: the result has the config.json of --hf-assets-path, which must \
+                     have the job's {keys}"
+                ));
+            }
+        } else if !keys.is_empty() {
+            let lost = format!(
+                "the job had another {keys} than its source, and has not recorded the value: \
+                 {GIVE_CONFIG}"
+            );
+            // 0.5.0 recorded no values, and exported correctly despite a key without an effect.
+            let is_harmless =
+                self.config.is_none() && !DECISIVE.iter().any(|part| keys.contains(part));
+            ensure!(is_harmless, lost);
+            console::err(&format!("elastic: warning: {lost}"));
+        } else if self.config.is_some() {
+            console::err(&format!(
+                "elastic: warning: the job could not read its source's config.json, which the result \
+                 has. If the script changed that configuration, {GIVE_CONFIG}"
+            ));
+        }
+        Ok(())
     }
 
     fn add_prompt_format(&self, files: &mut Assets) {

@@ -12,6 +12,6 @@ def test_every_example_in_a_docstring_runs() -> None:
     write_records("chats.jsonl")
     cache = str(Path("cache").absolute())
     output = Process(PYTHON, SCRIPTS / "docstring_examples.py", XDG_CACHE_HOME=cache).finish()
-    assert "ran 20 examples" in output, output
+    assert "ran 21 examples" in output, output
     # The examples of `Step.once` and `Accelerator.once` write these.
     assert Path("model.pt").exists() and Path("out/model.safetensors").exists()

@@ -163,6 +163,7 @@ def test_campaign_no_export_of_any_architecture_differs():
     rows = [(kind, *row) for kind in CLASSES for row in outcomes(kind)]
     counts = Counter((recipe, origin, found.partition(":")[0]) for _, recipe, origin, found in rows)
     print(*(f"{count:4} {' | '.join(key)}" for key, count in sorted(counts.items())), sep="\n")
+    Path("outcomes.json").write_text(json.dumps(rows, indent=0))
     assert not [row for row in rows if row[-1].startswith("differs")]
     assert counts["all weights", "checkpoint", "matches"] > 200
     assert counts["LoRA", "checkpoint", "matches"] > 200
@@ -174,14 +175,19 @@ def test_campaign_no_export_of_any_architecture_differs():
         ("granitemoe", "all weights"),
         ("hrm_text", "LoRA"),
         ("mellum", "LoRA on experts"),
-        ("ergo", "LoRA on experts"),
+        ("gpt_oss", "LoRA on experts"),
         ("lfm2", "LoRA on the head"),
         ("lfm2", "trained tokens"),
         ("olmoe", "changed frozen weights"),
     ],
 )
 def test_a_converted_or_tied_model_is_exported(kind, recipe):
-    assert {found for _, _, found in outcomes(kind, [recipe])} == {"matches"}
+    found = {origin: it for _, origin, it in outcomes(kind, [recipe])}
+    # An adapter's folder does not say how transformers splits a tensor.
+    assert found["checkpoint"] == "matches"
+    assert found.get("adapter", "matches").startswith(
+        "refused" if kind == "hrm_text" else "matches"
+    )
 
 
 def load(kind="olmo2", tied=False, dtype=torch.float32, **changes):
@@ -218,6 +224,7 @@ def tie(model):
 def set_late(model):
     model.config.update({"rms_norm_eps": 0.5, "max_position_embeddings": 99})
     model.config.rope_parameters["rope_theta"] = 3.0
+    model.config.update({"hidden_act": "gelu", "attention_bias": True})
 
 
 FROZEN = "is not that of the model's files"
@@ -231,6 +238,11 @@ CHANGES = {
     "text model alone": (lambda: load("qwen3_5"), ""),
     "epsilon of a text model": (lambda: load("qwen3_5", rms_norm_eps=0.5), ""),
     "keys that are set too late": (lambda: edited(set_late), ""),
+    "routing that is set too late": (
+        lambda: edited(lambda it: it.config.update({"num_experts_per_tok": 1}), kind="olmoe"),
+        "",
+    ),
+    "a new key": (lambda: edited(lambda it: it.config.update({"is_causal": False})), ""),
     "resized": (lambda: edited(resize), ""),
     "resized and tied": (lambda: edited(resize, tied=True), ""),
     "rows": (lambda: edited(edit_rows), FROZEN),
@@ -263,7 +275,10 @@ def test_a_changed_model_is_exported_or_refused(name):
 def test_layers_that_the_configuration_still_has_are_missed():
     model = edited(prune)
     assert "lacks model.layers.1." in outcome(model, save(model, False))
+    assert "lacks model.layers.1." in outcome(model, "step-1", "--hf-assets-path model")
     model.config.num_hidden_layers = 1
+    model.config.save_pretrained("own")
+    assert outcome(model, "step-1", "--hf-assets-path own") == "matches"
     assert outcome(model, save(model, False)) == "matches"
 
 
@@ -287,12 +302,50 @@ def test_a_moved_source_gets_the_jobs_configuration():
     model = lora(load(rms_norm_eps=0.5))
     path = save(model, True)
     Path("model").rename("moved")
+    type(model.config).from_pretrained("moved", use_cache=False).save_pretrained("moved")
     assert outcome(model, path, "--hf-assets-path moved") == "matches"
+
+
+def test_a_job_that_cannot_read_its_sources_configuration_records_its_own():
+    model = load(rms_norm_eps=0.5)
+    Path("model").rename("elsewhere")
+    Path("model").mkdir()
+    path = save(model, False)
+    Path("elsewhere").rename("model")
+    assert outcome(model, path) == "matches"
+
+
+def test_a_new_classification_head_keeps_its_padding():
+    load()
+    model = transformers.AutoModelForSequenceClassification.from_pretrained("model", num_labels=3)
+    model.config.pad_token_id = int(IDS[0, -1])
+    assert outcome(model, save(model, False)) == "matches"
+    assert "Olmo2ForSequenceClassification" in Path("result/config.json").read_text()
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("kind", ["gemma3_text", "gpt2", "gpt_oss", "llama", "olmoe", "qwen3"])
+def test_campaign_no_key_that_a_script_sets_gives_another_model(kind):
+    """Each number and flag is set once before the layers are built, and once after that."""
+    source, found = build(kind), {}
+    source.save_pretrained("model")
+    for key, value in vars(source.config).items():
+        other = {bool: not value, int: 1 + (value == 1), float: 0.3}.get(type(value))
+        for is_late in (False, True) if other is not None else ():
+            try:
+                model = type(source).from_pretrained("model", **{} if is_late else {key: other})
+                setattr(model.config, key, other)
+                train(model)
+            except Exception:  # The model does not run with that value.
+                continue
+            found[key, is_late] = outcome(model, save(model, False))
+    assert {it: how for it, how in found.items() if how.startswith("differs")} == {}
+    assert sum(how == "matches" for how in found.values()) > 15
 
 
 def test_a_checkpoint_without_the_values_of_changed_keys_needs_them():
     def as_released(description):
-        new = ("configs", "layout", "lacking", "omitted")
+        new = ("config", "layout", "layers", "lacking", "omitted")
         return {key: value for key, value in description.items() if key not in new}
 
     model = load(max_position_embeddings=99)

@@ -15,9 +15,10 @@ use super::Tokenizer;
 
 /// The most rows of each kind to read.
 const ROWS: usize = 256;
-/// A larger token file is sampled, in this many evenly spaced pieces of `PIECE` tokens.
-const PIECES: u64 = 256;
-const PIECE: u64 = 1 << 18;
+/// Larger datasets are sampled, in this many evenly spaced pieces of `PIECE` tokens in all. Each
+/// may be a request to a bucket.
+const PIECES: u64 = 32;
+const PIECE: u64 = 1 << 20;
 /// A row is untrained if it is this near to another row, to the mean or to zero, relative to the
 /// usual distance from the mean. A sample of `ROWS` misses the mean by 0.06.
 const NEAR: f32 = 0.1;
@@ -69,10 +70,11 @@ pub fn warning(folders: &[PathBuf], head: &Head) -> Result<Option<String>> {
 /// The tokens below `size` that the loss has, in ascending order.
 fn in_loss(folders: &[PathBuf], size: u32) -> Result<Vec<u32>> {
     let mut is_used = vec![false; size as usize];
+    let pieces = PIECES.div_ceil(folders.len().max(1) as u64);
     for folder in folders {
         let file = TokenFile::open_split(folder, Split::Train)?;
         let count = file.header().count;
-        for first in (0..count).step_by(PIECE.max(count.div_ceil(PIECES)) as usize) {
+        for first in (0..count).step_by(PIECE.max(count.div_ceil(pieces)) as usize) {
             let mut tokens = Vec::new();
             let bytes = file.read_bytes(first, PIECE.min(count - first) as usize)?;
             file.decode(first, &bytes, &mut tokens)?;

@@ -141,7 +141,8 @@ impl Server<'_> {
                 prompt.strip_prefix(opening.trim_end()).zip(full.strip_prefix(opening))
             })?;
         let fits = match last_tag(added) {
-            None => true,
+            // Words without a tag may open a reasoning block too.
+            None => added.trim().is_empty(),
             // A second reasoning block must not follow the prompt's.
             Some(tag) if is_closing(tag) => !reasons,
             Some(tag) => {

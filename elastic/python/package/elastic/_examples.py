@@ -107,8 +107,12 @@ class Examples(torch.utils.data.Dataset[dict[str, list[int]]]):
         )
         if warning and not (launch.current and launch.current.is_finetune):
             # A script cannot set keys.
-            option = "and with PEFT's trainable_token_indices, which the starter sets with --lora_"
-            warning = warning.replace("--lora.", option)
+            # With a plain list, PEFT would train only the embedding's rows, and not the head's.
+            advice, _, indices = warning.partition("--lora.trainable_token_indices ")
+            warning = (
+                f"{advice}and the starter's --lora_trainable_token_indices {indices}, or with "
+                f'LoraConfig(trainable_token_indices=source.lora_tokens("{indices}"))'
+            )
         return warning
 
     def _description(self) -> dict[str, object]:

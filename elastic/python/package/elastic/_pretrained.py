@@ -217,9 +217,9 @@ class Pretrained:
         """Writes a trainer's adapter, or its model with every tensor and file of this source.
 
         `save_model` would leave out what transformers does not load, such as layers for
-        multi-token prediction. The configuration and the tokenizer are the source's, with the chat
-        template of `read_examples`, and the end of its answers as a stop token. So if the script
-        changes more of those, call `save_model` instead.
+        multi-token prediction. The configuration is the job's. The tokenizer is the source's, with
+        the chat template of `read_examples`, and the end of its answers as a stop token. So if the
+        script changes more of that, call `save_model` instead.
 
         Args:
             trainer: A `Trainer` that has trained the model from `load`.

@@ -59,10 +59,12 @@ def describe_layout(base: Any, before: Any, after: Any, keys: dict[int, str]) ->
     stored = trace(base, after, tensors)
     old = stored if before is after else trace(base, before, {})
     # A script may delete a part that it does not run, such as a vision encoder, but not a layer.
-    layers = {id(tensor) for tensor in after.get_decoder().parameters()}
+    decoder = after.get_decoder() if hasattr(after, "get_decoder") else after
+    layers = {id(tensor) for tensor in decoder.parameters()}
     lacking = (n for n, p in after.named_parameters() if id(p) in layers and n not in live)
     return {
         "layout": {"tensors": tensors, "ties": ties, "removed": sorted(old - stored)},
+        "layers": getattr(after.config.get_text_config(), "num_hidden_layers", None),
         "lacking": next((name for name in lacking if re.search(r"\.\d+\.", name)), None),
     }
 
