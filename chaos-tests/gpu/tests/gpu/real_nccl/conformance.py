@@ -241,5 +241,7 @@ CASES = [
     a_dead_peer_on_sockets_is_also_a_remote_error,
 ]
 
+# By default NCCL also takes the bridges that other tests add and remove, and then fails to bind.
+os.environ["NCCL_SOCKET_IFNAME"] = "lo"
 if failed := [case.__name__ for case in CASES if not passes(case)]:
     sys.exit(f"failed: {', '.join(failed)}")
