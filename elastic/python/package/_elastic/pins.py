@@ -183,7 +183,9 @@ class Choice:
                 return not needed.contains(version, prereleases=True)
             required = self.required[other]
             return bool(needed and required) and has_upper_bound(needed & required)
-        return has_upper_bound(needed) and not self.origins(name) & self.origins(other)
+        is_limited = bool(self.pin(other)) or has_upper_bound(self.required[other])
+        is_untried = not self.origins(name) & self.origins(other)
+        return is_limited and is_untried and has_upper_bound(needed)
 
     def give_way(self) -> bool:
         """Drops one version that conflicts with another. Returns whether there was one."""
