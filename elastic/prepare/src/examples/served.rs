@@ -18,6 +18,7 @@ use crate::text::char_start;
 
 /// The variable by which a request turns reasoning on or off.
 const THINKING: &str = "enable_thinking";
+const REASONING_WORDS: [&str; 4] = ["think", "thought", "reason", "step"];
 /// Unicode noncharacters that stand for an answer, and for the message before it.
 const ANSWER: &str = "\u{fdd1}";
 const QUESTION: &str = "\u{fdd2}";
@@ -141,8 +142,8 @@ impl Server<'_> {
                 prompt.strip_prefix(opening.trim_end()).zip(full.strip_prefix(opening))
             })?;
         let fits = match last_tag(added) {
-            // Words without a tag may open a reasoning block too.
-            None => added.trim().is_empty(),
+            // Words can open a reasoning block too, such as "Here are my reasoning steps:".
+            None => !REASONING_WORDS.iter().any(|it| added.to_lowercase().contains(it)),
             // A second reasoning block must not follow the prompt's.
             Some(tag) if is_closing(tag) => !reasons,
             Some(tag) => {

@@ -165,6 +165,8 @@ fn each_form_means_what_its_tool_means() {
         "<user>q.<assistant>!«a.!»",
         "ignored fields: \"chat_template_kwargs.other\"",
     );
+    let opens = json!({"messages": [q, a], "chat_template_kwargs": {"suffix": "Reasoning:"}});
+    case.check(opens, "<user>q.<assistant>«a.Reasoning:»", "other tokens than a server's prompt");
     case.check(
         json!({"prompt": "q ", "completion": "a"}),
         "q «a»",
