@@ -37,6 +37,9 @@ TESTED = {
     "trl": "1.20.0",
 }
 ALSO_DECIDE_BITS = {"fla-core", "kernels", "mistral-common", "pillow", "sentencepiece", "tiktoken"}
+# These share huggingface-hub with transformers, whose major versions need different ones.
+FOLLOW_TRANSFORMERS = {"accelerate", "datasets", "peft", "trl"}
+MAX_LISTED = 20
 # Earlier versions of torch name their Triton exactly.
 TRITON = {(2, 14): "3.8.0", (2, 15): "3.9.0", (2, 16): "3.9.0"}
 FLA = "flash-linear-attention"
@@ -158,12 +161,25 @@ class Choice:
         here, versions = installed(name), [*map(Version, TESTED_TORCH)]
         return versions[::-1] if here and here.version.release >= versions[-1].release else versions
 
+    def fits_transformers(self, name: str, tried: Version | None) -> bool:
+        """False if requirements.txt needs an older major version than `name` was `tried` with."""
+        if name not in FOLLOW_TRANSFORMERS or not tried:
+            return True
+        required = self.required["transformers"]
+        minors = [Version(f"{tried.major + it // 100}.{it % 100}") for it in range(200)]
+        versions = [exact(required), tried, *minors]
+        return any(it and it.major >= tried.major and it in required for it in versions)
+
     def candidates(self, name: str) -> list[Version]:
         if name in self.by_url:
             return []
         if version := exact(self.required[name]):
             return [Version(version.public)]
-        versions = [self.earlier.get(name), self.local(name), *self.tested(name)]
+        versions = [self.earlier.get(name)]
+        if self.fits_transformers(name, self.local("transformers")):
+            versions.append(self.local(name))
+        if self.fits_transformers(name, Version(TESTED["transformers"])):
+            versions += self.tested(name)
         usable = [it for it in dict.fromkeys(versions) if it and not self.flaw(name, it)]
         return [it for it in usable if self.required[name].contains(it, prereleases=True)]
 
@@ -183,6 +199,8 @@ class Choice:
                 return not needed.contains(version, prereleases=True)
             required = self.required[other]
             return bool(needed and required) and has_upper_bound(needed & required)
+        if other == "torch" and "2.99" in needed:
+            return False  # Unlike torchvision, it does not need one release.
         is_limited = bool(self.pin(other)) or has_upper_bound(self.required[other])
         is_untried = not self.origins(name) & self.origins(other)
         return is_limited and is_untried and has_upper_bound(needed)
@@ -273,6 +291,7 @@ class Choice:
             return
         if pin and pin == earlier:
             why = f"they keep those of {place}. To change one, name it in requirements.txt"
+            why += ". If that fleet has never trained, delete its files"
         elif here.is_from_source:
             why = "these were installed from a file or from source. Name that in requirements.txt"
         else:
@@ -296,8 +315,9 @@ def choose(request: Request) -> dict[str, object]:
     pins = [f"{name}=={pin}\n" for name in sorted(choice.choices) if (pin := choice.pin(name))]
     warnings = []
     for why, items in choice.problems.items():
-        more = [f"and {len(items) - 6} more"] * (len(items) > 6)
-        warnings.append("\n      ".join([why, *items[:6], *more]))
+        items = list(dict.fromkeys(items))
+        more = [f"and {len(items) - MAX_LISTED} more"] * (len(items) > MAX_LISTED)
+        warnings.append("\n      ".join([why, *items[:MAX_LISTED], *more]))
     return {"pins": HEADER + "".join(pins), "warnings": warnings}
 
 
