@@ -37,7 +37,7 @@ TINY = {
 def wheel(tmp_path_factory):
     """It packages the programs under test, under the name that `make wheel` gives."""
     folder = tmp_path_factory.mktemp("wheel")
-    env = {"ELASTIC_PREBUILT": PROGRAMS, "PATH": f"{TOOLS}:{os.environ['PATH']}"}
+    env = os.environ | {"ELASTIC_PREBUILT": PROGRAMS, "PATH": f"{TOOLS}:{os.environ['PATH']}"}
     command = [TOOLS / "python", "-Bm", "hatchling", "build", "-twheel", "-d", folder]
     subprocess.run(command, cwd=ROOT, env=env, check=True)
     [built] = folder.glob("*.whl")

@@ -115,11 +115,12 @@ def install(wheel: Path, python: Path | str) -> tuple[Path, Path]:
     """Makes an environment that borrows the packages of `python`. Returns its bin and theirs."""
     code = "import sysconfig; print(sysconfig.get_path('purelib'))"
     borrowed = subprocess.check_output([python, "-c", code], text=True).strip()
-    subprocess.run([sys.executable, "-m", "venv", "venv"], check=True)
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", "venv"], check=True)
     [site] = Path("venv").glob("lib/*/site-packages")
     (site / "borrowed.pth").write_text(borrowed)
     # Without an index, this fails if the wheel asks for another torch.
-    Process("venv/bin/python", "-m", "pip", "install", "--no-index", wheel).finish()
+    pip = [sys.executable, "-m", "pip", "--python=venv/bin/python"]
+    Process(*pip, "install", "--no-index", wheel).finish()
     for name in ("torch", "nvidia", "triton"):
         (site / name).symlink_to(Path(borrowed, name))
     return Path("venv/bin").absolute(), site.absolute()
@@ -151,11 +152,11 @@ def through_a_kill(elastic: Path, *job: object) -> str:
 def check_a_script_model(elastic: Path) -> None:
     """The engine has no Phi, so a script trains it."""
     write_model("model", "phi")
-    Process(elastic, "init", "--finetune").finish()
-    job = ["finetune.toml", "--model.hf_assets_path=model", "--metrics.log_freq=1"]
+    Process(elastic, "init", "--finetune", "./model").finish()
+    job = ["finetune.toml", "--metrics.log_freq=1"]
     job += ["--training.mixed_precision_param=float32", "--training.steps=20"]
     quiet = run(1, *job, "--fresh", elastic=elastic).finish()
-    assert "finetune.py" in quiet
+    assert "Loading weights" in quiet  # The progress bar of transformers.
     assert through_a_kill(elastic, *job) == weights(quiet)
     Process(elastic, "ckpt", "to-hf", "outputs/checkpoint", "merged").finish()
 
