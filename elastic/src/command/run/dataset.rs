@@ -361,7 +361,10 @@ fn check_fit(config: &Config, corpus: &Corpus) -> Result<()> {
         let is_held_out = index >= corpus.train.files().len();
         if count <= u64::from(seq_len) {
             let advice = match is_held_out {
-                true => "hold out more (--validation-fraction), or turn validation.enable off",
+                true => {
+                    "use a shorter sequence, turn validation.enable off, or hold out more with \
+                     `elastic data prepare --validation-fraction`"
+                }
                 false => "use more text or a shorter sequence",
             };
             bail!(
