@@ -39,6 +39,8 @@ pub const FOLDER: &str = "final";
 const ADAPTER_WEIGHTS: &str = "adapter_model.safetensors";
 const HEAD: &str = "lm_head.weight";
 const GIVE_CONFIG: &str = "give a folder with the job's config.json as --hf-assets-path";
+const LACKS_TOKENS: &str = "the result's tokenizer lacks the tokens that the script has added. \
+    Save the script's tokenizer with `save_pretrained`, and use that folder";
 /// Parts of the keys of a configuration that are known to change a model's logits.
 const DECISIVE: [&str; 11] = [
     "layer",
@@ -87,6 +89,8 @@ pub struct Description {
     /// are unknown if it has tokenized its data itself.
     has_answers: Option<bool>,
     chat_template: Option<String>,
+    /// The script has added tokens to its tokenizer, which only its own files have.
+    has_own_tokens: bool,
 }
 
 #[derive(Clone, Deserialize)]
@@ -201,6 +205,9 @@ impl Description {
     ) -> Result<Report> {
         let adapter = self.adapter.as_ref();
         let adapter = adapter.context("it has no adapter: export it with `elastic ckpt to-hf`")?;
+        if self.has_own_tokens {
+            console::err(&format!("elastic: warning: {LACKS_TOKENS} with the adapter"));
+        }
         if let [first, ..] = &adapter.unsaved[..] {
             console::err(&format!(
                 "elastic: warning: the adapter lacks {}, such as {first}: it holds one adapter, \
@@ -230,7 +237,9 @@ impl Description {
         target: &Target,
         progress: Progress<'_>,
     ) -> Result<Report> {
-        if target.source.is_none() && self.has_answers.is_none() {
+        if target.source.is_none() && self.has_own_tokens {
+            console::err(&format!("elastic: warning: {LACKS_TOKENS} as --hf-assets-path"));
+        } else if target.source.is_none() && self.has_answers.is_none() {
             console::err(
                 "elastic: note: the result has the source's tokenizer, chat template and stop \
                  tokens. To use the job's, give their folder to `elastic ckpt to-hf` as \
@@ -296,7 +305,7 @@ impl Description {
             match self.locate(Files::Description).and_then(|it| published::files(&it)) {
                 Ok(mut source) => {
                     source.retain(|name, _| assets::is_asset(name) || name.ends_with(".json"));
-                    files.extend(source);
+                    self.add_source_files(&mut files, source);
                 }
                 Err(error) => console::err(&format!(
                     "elastic: warning: the adapter gets no files of its model: {}",
@@ -313,7 +322,13 @@ impl Description {
         Ok(report)
     }
 
-    /// The source's files replace those in `files`.
+    /// The source's files replace those in `files`, except for a tokenizer with further tokens.
+    fn add_source_files(&self, files: &mut Assets, mut source: Assets) {
+        let is_own = |name: &String| name.starts_with("tokenizer") && files.contains_key(name);
+        source.retain(|name, _| !(self.has_own_tokens && is_own(name)));
+        files.extend(source);
+    }
+
     fn write_model(
         &self,
         trained: Box<dyn Source>,
@@ -325,7 +340,7 @@ impl Description {
         let tied = self.tied.iter().filter(|name| !self.layout.tensors.contains_key(*name));
         let model = model.without(&Vec::from_iter(tied.cloned()));
         let changes = self.changes(&model, &*trained)?;
-        files.extend(source_files);
+        self.add_source_files(&mut files, source_files);
         self.write(model.replace(trained, changes)?, files, target, progress)
     }
 

@@ -20,7 +20,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 import transformers
 from architectures import CLASSES, IDS, build, logits
-from commands import elastic
+from commands import elastic, write_records
 from harness import ELASTIC, ROOT, run
 from other_models import write_other_model
 from test_results import PEFT_SCRIPT, tensors
@@ -139,7 +139,10 @@ def outcomes(kind, recipes=RECIPES):
     if not (source := build(kind)):
         return
     shutil.rmtree("model", ignore_errors=True)
-    source.save_pretrained("model")
+    try:
+        source.save_pretrained("model")
+    except RuntimeError:  # The tiny configuration contradicts a size that only saving reads.
+        return
     if not logits(type(source).from_pretrained("model")).allclose(logits(source), atol=1e-4):
         return  # transformers does not load what it has saved.
     for recipe in recipes:
@@ -165,8 +168,9 @@ def test_campaign_no_export_of_any_architecture_differs():
     print(*(f"{count:4} {' | '.join(key)}" for key, count in sorted(counts.items())), sep="\n")
     Path("outcomes.json").write_text(json.dumps(rows, indent=0))
     assert not [row for row in rows if row[-1].startswith("differs")]
-    assert counts["all weights", "checkpoint", "matches"] > 200
-    assert counts["LoRA", "checkpoint", "matches"] > 200
+    least = {"all weights": 240, "LoRA": 240, "LoRA on experts": 60}
+    for recipe in RECIPES:
+        assert counts[recipe, "checkpoint", "matches"] >= least.get(recipe, 205), recipe
 
 
 @pytest.mark.parametrize(
@@ -178,6 +182,7 @@ def test_campaign_no_export_of_any_architecture_differs():
         ("gpt_oss", "LoRA on experts"),
         ("lfm2", "LoRA on the head"),
         ("lfm2", "trained tokens"),
+        ("qwen3_vl_moe", "trained tokens"),
         ("olmoe", "changed frozen weights"),
     ],
 )
@@ -193,6 +198,12 @@ def test_a_converted_or_tied_model_is_exported(kind, recipe):
 def load(kind="olmo2", tied=False, dtype=torch.float32, **changes):
     write_other_model(kind, tie_word_embeddings=tied)
     return transformers.AutoModelForCausalLM.from_pretrained("model", dtype=dtype, **changes)
+
+
+def text_model(**changes):
+    config = load("qwen3_5").config
+    config.update(changes)
+    return transformers.AutoModelForCausalLM.from_pretrained("model", config=config)
 
 
 def edited(edit, **options):
@@ -236,7 +247,7 @@ CHANGES = {
     "rope": (lambda: load(rope_parameters={"rope_type": "default", "rope_theta": 3.0}), ""),
     "routing": (lambda: load("olmoe", num_experts_per_tok=1), ""),
     "text model alone": (lambda: load("qwen3_5"), ""),
-    "epsilon of a text model": (lambda: load("qwen3_5", rms_norm_eps=0.5), ""),
+    "epsilon of a text model": (lambda: text_model(rms_norm_eps=0.5), ""),
     "keys that are set too late": (lambda: edited(set_late), ""),
     "routing that is set too late": (
         lambda: edited(lambda it: it.config.update({"num_experts_per_tok": 1}), kind="olmoe"),
@@ -257,7 +268,9 @@ def check_change(name, has_adapter, omits):
     make, refusal = CHANGES[name]
     model = lora(make()) if has_adapter else make()
     found = outcome(model, save(model, omits))
-    assert refusal in found if refusal and omits else found == "matches", found
+    # An adapter's base is recognized by the first values of its weights.
+    is_refused = refusal and (omits or has_adapter and name == "untied")
+    assert refusal in found if is_refused else found == "matches", found
 
 
 @pytest.mark.parametrize("has_adapter, omits", [(False, False), (True, False), (True, True)])
@@ -339,7 +352,9 @@ def test_campaign_no_key_that_a_script_sets_gives_another_model(kind):
             except Exception:  # The model does not run with that value.
                 continue
             found[key, is_late] = outcome(model, save(model, False))
-    assert {it: how for it, how in found.items() if how.startswith("differs")} == {}
+    differing = {it: how for it, how in found.items() if how.startswith("differs")}
+    assert not differing, str(differing)
+    assert found.get(("num_hidden_layers", False), "matches") == "matches"
     assert sum(how == "matches" for how in found.values()) > 15
 
 
@@ -392,6 +407,29 @@ def test_a_job_records_its_configuration_and_the_checksums_of_its_frozen_weights
     stored["model.layers.0.mlp.experts.3.up_proj.weight"][-1, -1] += 1
     safetensors.torch.save_file(stored, "model/model.safetensors", {"format": "pt"})
     assert f"experts.gate_up_proj {FROZEN}" in elastic("ckpt to-hf outputs merged", 1)
+
+
+ADDS_TOKENS = """
+import elastic, transformers
+model = transformers.AutoModelForCausalLM.from_pretrained("model")
+tokenizer = transformers.AutoTokenizer.from_pretrained("model")
+tokenizer.add_special_tokens({"pad_token": "<yes>"})
+examples = elastic.read_examples("data.jsonl", tokenizer)
+arguments = transformers.TrainingArguments("out", max_steps=1, per_device_train_batch_size=1)
+trainer = elastic.hf(transformers.Trainer, devices=1)
+trainer(model, arguments, train_dataset=examples, processing_class=tokenizer).train()
+tokenizer.save_pretrained("own")
+"""
+
+
+def test_campaign_an_export_says_that_it_lacks_the_scripts_tokens():
+    write_other_model("olmo2")
+    write_records()
+    Path("train.py").write_text(ADDS_TOKENS)
+    run(1, "train.py").finish()
+    assert "lacks the tokens that the script has added" in elastic("ckpt to-hf outputs first")
+    assert "warning" not in elastic("ckpt to-hf outputs second --hf-assets-path own")
+    assert len(transformers.AutoTokenizer.from_pretrained("second").tokenize("<yes>")) == 1
 
 
 LORA = {"target_modules": ["q_proj", "lm_head"]}

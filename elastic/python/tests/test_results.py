@@ -205,8 +205,8 @@ def test_campaign_what_cannot_be_matched_is_named_and_the_job_keeps_its_result()
         published,
         is_in_text_model,
     )
-    assert "no tensor for lm_head.weight" in elastic("ckpt to-hf out merged", 1)
-    assert not Path("merged").exists()
+    elastic("ckpt to-hf out merged")
+    assert_same("merged", "out/checkpoint/final")
     # Older files of this model have no prefix, which transformers adds.
     stored = {name.removeprefix("gpt_neox."): it for name, it in tensors("model").items()}
     safetensors.torch.save_file(stored, "model/model.safetensors", {"format": "pt"})
@@ -278,7 +278,7 @@ ADAPTERS = {
     ),
     "biases": (WRAP.format(f"{LORA}, bias='all', modules_to_save=['norm', 'lm_head']"), ""),
     "embedding": (WRAP.format("LoraConfig(target_modules=['embed_tokens', 'lm_head']"), ""),
-    "resized": ("model.resize_token_embeddings(272)\n" + WRAP.format(LORA), "[272, 32]"),
+    "resized": ("model.resize_token_embeddings(272)\n" + WRAP.format(LORA), ""),
     "ia3": (WRAP.format("IA3Config(target_modules=['c_fc'], feedforward_modules=[]"), "peft_type"),
     "prompt": (WRAP.format("PromptTuningConfig(num_virtual_tokens=3"), "peft_type"),
     "unfrozen": (
@@ -305,17 +305,13 @@ def test_campaign_any_peft_script_gives_its_adapter(name, shard):
     assert all(it.equal(own[key]) for key, it in exported.items())
     if refusal:
         assert refusal in elastic("ckpt to-hf outputs merged", 1)
-        if name == "resized":
-            model = published.from_pretrained("model")
-            model.resize_token_embeddings(272)
-            model.save_pretrained("larger")
-            elastic("ckpt to-hf outputs merged --hf-assets-path larger")
-            assert published.from_pretrained("merged").lm_head.out_features == 272
         return
     said = elastic("ckpt to-hf outputs merged")
-    assert "has the source's configuration" in said and "had another" not in said, said
-    tuned = peft.PeftModel.from_pretrained(published.from_pretrained("model"), "adapter")
-    merged = published.from_pretrained("merged")
+    assert ("has the job's vocab_size" in said) == (name == "resized") and "warning" not in said
+    base, merged = published.from_pretrained("model"), published.from_pretrained("merged")
+    if name == "resized":
+        base.resize_token_embeddings(272)
+    tuned = peft.PeftModel.from_pretrained(base, "adapter")
     torch.testing.assert_close(logits(merged), logits(tuned), atol=1e-3, rtol=1e-3)
 
 
@@ -352,7 +348,7 @@ def test_campaign_a_changed_configuration_is_named_and_the_scripts_folder_gives_
     script = PEFT_SCRIPT.format(setup="", shard=True)
     Path("train.py").write_text(script.replace('("model")', '("model", rms_norm_eps=0.5)'))
     run(1, "train.py").finish()
-    assert "The job had another rms_norm_eps." in elastic("ckpt to-hf outputs first")
+    assert "has the job's rms_norm_eps" in elastic("ckpt to-hf outputs first")
     assert "own gives only" in elastic("ckpt to-hf outputs second --hf-assets-path own")
     assert transformers.AutoConfig.from_pretrained("second").rms_norm_eps == 0.5
     edit("own/config.json", model_type="llama")
@@ -425,15 +421,6 @@ def test_an_adapters_folder_takes_given_weights_only_if_its_base_is_gone():
     Path("model").rename("moved")
     elastic("ckpt to-hf adapter second --hf-assets-path moved")
     assert_same("first", "second")
-
-
-def test_campaign_a_merge_refuses_to_change_a_tied_head():
-    model = write_other_model("olmo2", tie_word_embeddings=True)
-    model = type(model).from_pretrained("model")
-    peft.get_peft_model(model, peft.LoraConfig(target_modules=["embed_tokens"])).save_pretrained(
-        "a"
-    )
-    assert "changes model.embed_tokens" in elastic("ckpt to-hf a merged", 1)
 
 
 def test_a_fine_tune_that_0_4_0_stored_gives_its_adapter_and_resumes(monkeypatch):

@@ -41,7 +41,10 @@ const WEIGHTS_FILES: [&str; 2] = ["adapter_model.safetensors", "adapter_model.bi
 pub const USE_PEFT: &str = "use it with PEFT, or merge it as the manual's reference shows under \
                             Models, \"Merging with PEFT\"";
 /// Model types that tie an embedding with the usual name to other tensors than `lm_head`.
-const OTHER_TIES: [&str; 5] = ["biogpt", "kosmos-2", "kosmos-2.5", "trocr", "whisper"];
+const OTHER_TIES: [&str; 6] =
+    ["biogpt", "kosmos-2", "kosmos-2.5", "prophetnet", "trocr", "whisper"];
+/// The model type whose tied head PEFT does not give the embedding's trained tokens.
+const TIED_WITHOUT_TOKENS: &str = "kosmos-2.5";
 /// How the model types begin whose embedding module includes a norm.
 const NORMED: [&str; 2] = ["inkling", "muse_"];
 const BASE: &str = "base_model_name_or_path";
@@ -199,7 +202,11 @@ pub(super) fn merge_by_name(mut model: Model, folder: &Path) -> Result<Model> {
     }
     let ties = Vec::from_iter(model.ties.clone().unwrap_or_default());
     match &ties[..] {
-        [(head, embedding)] if keys::is_head(head) && keys::is_embedding(embedding) => {
+        [(head, embedding)]
+            if keys::is_head(head)
+                && keys::is_embedding(embedding)
+                && kind != TIED_WITHOUT_TOKENS =>
+        {
             let is_copy =
                 |name: &str| settings.lists("modules_to_save", name.trim_end_matches(".weight"));
             let has_copy = whole.keys().any(|name| is_vocabulary(name) && is_copy(name));
@@ -263,6 +270,8 @@ fn guess_ties<'a>(
         || config["is_encoder_decoder"] == true
         || !is_declared && flags.contains(&Some(false));
     match embeddings[..] {
+        // Whatever the configuration says, transformers does not tie a stored head that differs.
+        [only] if !is_other && model.stores_other_values(head, only)? => Ok(BTreeMap::new()),
         [only]
             if !is_other
                 && (is_usual(only) || is_declared && changed.any(|it| keys::is_head(it))) =>

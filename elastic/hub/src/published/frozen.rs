@@ -71,6 +71,13 @@ impl Model {
         Ok(())
     }
 
+    /// Whether it has a tensor `name`, with other values than its tensor `other`.
+    pub(crate) fn stores_other_values(&self, name: Option<&String>, other: &str) -> Result<bool> {
+        let tensors = self.by_name();
+        let pair = name.and_then(|name| tensors.get(name)).zip(tensors.get(other));
+        pair.map_or(Ok(false), |(own, other)| self.differs(own, &*self.weights, other))
+    }
+
     /// Whether one of the model's tensors has other values in `saved`, apart from rounding.
     pub(super) fn differs(
         &self,

@@ -18,7 +18,7 @@ from _elastic import launch, native
 from ._examples import Examples
 from ._hf.tiled_loss import tile_loss
 from ._model.converted import map_converted_weights
-from ._model.description import REVISION, describe, samples
+from ._model.description import REVISION, describe, has_own_tokens, samples
 from ._model.dry_run import empty_model
 from ._process import device, warn
 
@@ -244,6 +244,7 @@ class Pretrained:
             trained = text_parameters(model) | {p for p in model.parameters() if p.requires_grad}
             description = describe(model, trained) | {"samples": samples(model, trained)}
             description |= examples._description() if isinstance(examples, Examples) else {}
+            description["has_own_tokens"] = has_own_tokens(trainer.processing_class)
             if not self._is_from_scratch:
                 native.complete_result(json.dumps(description), str(saved), str(result))
                 saved = result

@@ -27,6 +27,7 @@ from .._data.streams import Stream
 from .._examples import Examples, evenly_spaced
 from .._job import Job, overridden
 from .._model import frozen
+from .._model.description import has_own_tokens
 from .._model.dry_run import activation_bytes
 from .._model.optimizers import members
 from .._model.work import describe_work
@@ -126,6 +127,9 @@ class Setup:
         examples = trainer.train_dataset
         if isinstance(examples, Examples) and self.script.described:
             self.script.described |= examples._description()
+        if self.script.described and not (run and run.is_finetune):
+            tokenizer = getattr(trainer, "processing_class", None)
+            self.script.described["has_own_tokens"] = has_own_tokens(tokenizer)
         if run and run.is_finetune:
             # Only the user's key decides, as for the engine.
             self.keys.pop(frozen.KEY, None)

@@ -46,7 +46,8 @@ def describe_configuration(
             changed.append("architectures")
         description: dict[str, Any] = {"changed": changed}
         if changed or stored is None:
-            description["config"] = as_json(new, stored or {})
+            is_broken = changed and can_describe(base, old) and not can_describe(base, new)
+            description["config"] = {} if is_broken else as_json(new, stored or {})
         # A script's own class may take other arguments. Its tensors are then matched by name.
         with suppress(Exception), torch.device("meta"):
             before = build(base, old)
@@ -82,6 +83,17 @@ def build(base: Any, config: Any) -> Any:
     return type(base)(copy.deepcopy(config))
 
 
+def can_describe(base: Any, config: Any) -> bool:
+    """Whether transformers would load a result with this configuration, and attend as `base` does.
+
+    A key that is set late can change the masks and leave the layers as they were."""
+    with suppress(Exception), WithoutWeights():
+        built = constants(build(base, type(config).from_dict(config.to_dict())))
+        flags = [it for it in constants(base).items() if it[0].endswith(".is_causal")]
+        return all(built.get(name, flag) == flag for name, flag in flags)
+    return False
+
+
 def job_config(base: Any, old: Any) -> Any:
     """`old` with the script's changes. A key such as `rms_norm_eps` has no effect if it is set
     after the layers were built, and then keeps its value."""
@@ -99,6 +111,11 @@ def job_config(base: Any, old: Any) -> Any:
             if is_built_like(base, constants(build(base, config)), changed, key):
                 continue
         vars(part)[key] = copy.deepcopy(new)
+    text = config.get_text_config()
+    for key, kinds in vars(text).items():
+        # `from_pretrained(num_hidden_layers=N)` leaves these lists too long for a config.json.
+        if key.endswith("layer_types") and isinstance(kinds, list):
+            vars(text)[key] = kinds[: getattr(text, "num_hidden_layers", None)]
     return config
 
 
