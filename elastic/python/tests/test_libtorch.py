@@ -227,8 +227,8 @@ def check_parity(python: Path, site: Path) -> None:
     source, code, more = (scratch / f"more.{suffix}" for suffix in ("cpp", "o", "so"))
     source.write_text(BUILD["bindings_source"](engine.ours, engine.theirs, suite, TORCH))
     Process(*libtorch.compile_command(["c++"], torch.folder, torch.release, source, code)).finish()
-    link = libtorch.link_command(["c++"], torch.folder, code, more)
-    Process(*link, f"-Wl,-soname,{more}").finish()
+    # Until the link is done it is empty, or its needs would pull in the crates' C++ for 2.11.
+    Process("cc", "-shared", "-xc", "/dev/null", f"-Wl,-soname,{more}", "-o", more).finish()
     modules = ("parity", "support", "loopback")
     main = "".join(f'#[path = "{ROOT}/engine/tests/suite/{it}.rs"] mod {it};\n' for it in modules)
     (scratch / "main.rs").write_text(main)
@@ -237,6 +237,8 @@ def check_parity(python: Path, site: Path) -> None:
     rustc += ["-Clink-arg=-Wl,--no-as-needed,--allow-shlib-undefined", f"-Clink-arg={more}"]
     tests, manifest = scratch / "tests", str(ROOT / "engine")
     Process(*rustc, scratch / "main.rs", "-o", tests, CARGO_MANIFEST_DIR=manifest).finish()
+    link = libtorch.link_command(["c++"], torch.folder, code, more)
+    Process(*link, f"-Wl,-soname,{more}").finish()
     folders = [site / "_elastic/bindings" / torch.release]
     folders += [
         *Path(os.environ["XDG_CACHE_HOME"]).glob("elastic/bindings/*"),
