@@ -178,6 +178,7 @@ worlds: setup
 		waiting::gray_3_a_short_pause_abandons_no_long_step \
 		storage_views::store_2_store_3_res_3_each_node_has_its_own_view_of_the_storage \
 		notices::stop_3_a_notice_loses_no_step_that_could_be_kept \
+		waves::stop_5_waves_of_notices_lose_no_step_that_the_links_could_keep \
 		notices::stop_4_a_signal_to_a_waiting_replacement_stops_no_job \
 		living_state::store_4_healthy_nodes_keep_a_copy_of_a_lone_writer \
 		living_state::store_5_an_idle_minority_displaces_no_newer_state

@@ -2,6 +2,8 @@
 # Breaks one rule at a time in a copy of this tree, and checks that a world or a unit test notices.
 # broken_rules.patch has all the mutants behind one switch, so that the copy is built once, and
 # broken_rules.txt names the test for each. Arguments select rules.
+# If a rule's label has an invariant, the worlds ignore the other invariants, and a failure of the
+# world itself, such as a job that never ends, counts only under its own label.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -69,16 +71,22 @@ simulate() {
     local target=worlds program
     [[ $3 != */* ]] || target=unit_${3%/*}
     program=$(find target/release/deps -name "${target//-/_}-*" -type f -executable)
-    ELASTIC_BROKEN_RULE=$1 ELASTIC_WORLDS=$2 "$program" --exact "${3#*/}" 2>&1
+    ELASTIC_BROKEN_RULE=$1 ELASTIC_WORLDS=$2 ELASTIC_WORLDS_JUDGE=$judge "$program" --exact "${3#*/}" 2>&1
 }
 
 missed=0
 while read -r rule test; do
+    judge=$(grep -oP '^[A-Z]+-\d+' <<<"$rule") && grep -rqF --include=*.rs "\"$judge\"" $worlds || judge=''
     if output=$(simulate "$rule" "0..$SEEDS" "$test"); then
         case $output in
             *"ok. 0 passed"*) echo "$rule: NO SUCH TEST, or it is ignored: $test" ;;
             *) echo "$rule: NOT NOTICED by $test" ;;
         esac
+        missed=1
+        continue
+    fi
+    if [ -n "$judge" ] && other=$(grep -oP -m 1 "seed=\d+ at \d+ ms: (?!$judge:).*" <<<"$output"); then
+        echo "$rule: NOTICED UNDER ANOTHER LABEL: $other"
         missed=1
         continue
     fi

@@ -8,7 +8,9 @@
 //! found. `ELASTIC_WORLDS=FROM..TO` runs other seeds (`make worlds` runs 10,000).
 //! `ELASTIC_WORLDS_TRACE=events` prints all events, and `=all` the processes' messages too.
 //! `ELASTIC_WORLDS_KEEP_GOING=1` counts every failing seed instead of stopping at the first.
-//! A run also counts the [excuses](Excuse) for lost steps, and fails if one is too frequent.
+//! `ELASTIC_WORLDS_JUDGE=STOP-3` ignores all invariants with another label.
+//! A low seed may lose steps only if [`lost_steps`] lists it. A run also counts the
+//! [excuses](Excuse) for lost steps, and fails if one is too frequent.
 
 mod adoption;
 mod aging;
@@ -29,6 +31,7 @@ mod living_state;
 mod loads;
 mod long;
 mod lost_data;
+mod lost_steps;
 mod memory;
 mod notices;
 mod peers;
@@ -58,6 +61,7 @@ use world::{Micros, Random, Settings, World, unstable::Seen};
 use chronicle::Chronicle;
 use faults::Faults;
 use invariants::Excuse;
+use lost_steps::LostSteps;
 
 /// Worlds that once showed a mistake. 108: the group forgot an old checkpoint, which the
 /// folder kept because the newest was damaged, and began anew with initial weights. 109: a
@@ -148,13 +152,15 @@ fn storm(seed: u64) -> Scenario {
 /// How a world ended that has broken no invariant.
 #[derive(Debug, PartialEq)]
 struct Ending {
+    seed: u64,
     at: Micros,
     history: String,
     excuses: BTreeSet<Excuse>,
 }
 
 /// Lives through one world.
-fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<Ending, String> {
+fn live(scenario: &impl Fn(u64) -> Scenario, seed: u64) -> Result<Ending, String> {
+    let lost_steps = LostSteps::of(scenario);
     let Scenario { mut world, about, mut faults, mut invariants, end } = scenario(seed);
     let (mut chronicle, mut next_watch) = (Chronicle::default(), 0);
     let mut trace: VecDeque<String> = VecDeque::new();
@@ -217,7 +223,9 @@ fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<Ending, String> {
                 Seen::Began { .. } | Seen::Applied { .. } => {}
             }
             for invariant in &mut invariants {
-                if let Err(why) = invariant.see(&world, &chronicle, &seen) {
+                if let Err(why) = invariant.see(&world, &chronicle, &seen)
+                    && judges(invariant.label())
+                {
                     break 'life format!("{}: {why}", invariant.label());
                 }
             }
@@ -226,16 +234,23 @@ fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<Ending, String> {
         let ends = world.is_finished() && !world.awaits_commands();
         for invariant in invariants.iter_mut().filter(|_| watches || ends) {
             let ended = if ends { invariant.end(&world, &chronicle) } else { Ok(()) };
-            if let Err(why) = invariant.watch(&world).and(ended) {
+            if let Err(why) = invariant.watch(&world).and(ended)
+                && judges(invariant.label())
+            {
                 break 'life format!("{}: {why}", invariant.label());
             }
         }
         if ends || (watches && invariants.iter().any(|invariant| invariant.is_settled(&world))) {
+            for invariant in invariants.iter().filter(|invariant| judges(invariant.label())) {
+                if let Err(why) = lost_steps.check(seed, &invariant.excuses()) {
+                    break 'life format!("{}: {why}", invariant.label());
+                }
+            }
             let era = world.state().map_or_else(Default::default, |state| state.era);
             let last = world.last_step();
             let history = chronicle.line(era).at(era, last).to_string();
             let excuses = invariants.iter().flat_map(|invariant| invariant.excuses()).collect();
-            return Ok(Ending { at: world.now(), history, excuses });
+            return Ok(Ending { seed, at: world.now(), history, excuses });
         }
         if watches {
             next_watch = world.now() + WATCH;
@@ -249,22 +264,25 @@ fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<Ending, String> {
     Err(format!("seed={seed} at {at} ms: {broken}\n{about}\n{trace}\n{standing}"))
 }
 
+/// Whether the failures of the invariant with this label count.
+fn judges(label: &str) -> bool {
+    std::env::var("ELASTIC_WORLDS_JUDGE").map_or(true, |only| only.is_empty() || only == label)
+}
+
 /// Lines before a failure.
 const TRACE: usize = 60;
 
 /// Failing seeds whose last lines are printed.
 const MAX_FAILURES: usize = 4;
 
-/// Fails if a world loses a step, even where the invariants would excuse that.
-fn check_without_excuses(scenario: fn(u64) -> Scenario, seeds: impl IntoIterator<Item = u64>) {
-    for seed in seeds {
-        let excuses = live(scenario, seed).expect("the invariants hold").excuses;
-        assert!(excuses.is_empty(), "seed={seed}: {excuses:?}");
-    }
+/// Fails if a world with a high seed loses a step, even where the invariants would excuse that.
+fn check_without_excuses(scenario: fn(u64) -> Scenario, seed: u64) {
+    let excuses = live(&scenario, seed).expect("the invariants hold").excuses;
+    assert!(excuses.is_empty(), "seed={seed}: {excuses:?}");
 }
 
 /// Lives through many worlds on all cores.
-fn check(scenario: fn(u64) -> Scenario, seeds: impl IntoIterator<Item = u64>) {
+fn check(scenario: impl Fn(u64) -> Scenario + Sync, seeds: impl IntoIterator<Item = u64>) {
     let seeds: Vec<u64> = seeds.into_iter().collect();
     let (next, began) = (AtomicUsize::new(0), Instant::now());
     let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -272,7 +290,7 @@ fn check(scenario: fn(u64) -> Scenario, seeds: impl IntoIterator<Item = u64>) {
     let work = || {
         let mut results = Vec::new();
         while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let result = live(scenario, *seed);
+            let result = live(&scenario, *seed);
             if result.is_err() && !keeps_going {
                 next.store(seeds.len(), Ordering::Relaxed);
             }
@@ -289,6 +307,8 @@ fn check(scenario: fn(u64) -> Scenario, seeds: impl IntoIterator<Item = u64>) {
     let excuses = Vec::from_iter(results.iter().flatten().flat_map(|end| end.excuses.clone()));
     let spent = began.elapsed().as_secs_f64();
     eprintln!("worlds: {} in {spent:.1} s, {} broken", results.len(), failures.len());
+    let lossless = results.iter().flatten().filter(|end| end.excuses.is_empty());
+    LostSteps::of(&scenario).print_needless(lossless.map(|end| end.seed));
     let too_frequent = invariants::too_frequent(&excuses, results.len());
     failures.iter().filter_map(|failure| failure.lines().next()).for_each(|why| eprintln!("{why}"));
     assert!(failures.is_empty(), "{}", failures[..failures.len().min(MAX_FAILURES)].join("\n"));
@@ -338,8 +358,9 @@ fn check_worlds(seeds: Range<u64>) {
 
 #[test]
 fn one_seed_is_one_world() {
-    assert_eq!(live(storm, 7), live(storm, 7));
-    assert_ne!(live(storm, 7), live(storm, 8));
+    let history = |seed| live(&storm, seed).map(|end| (end.at, end.history));
+    assert_eq!(history(7), history(7));
+    assert_ne!(history(7), history(8));
 }
 
 #[test]

@@ -14,7 +14,7 @@ use world::{
 };
 
 use crate::{
-    Scenario, check, check_without_excuses,
+    Scenario, check,
     invariants::Limits,
     scripted::{SECOND, Script, endless},
     seeds,
@@ -206,9 +206,7 @@ fn stop_3_a_handover_does_not_displace_a_save_that_waits_for_an_upload() {
         setup.agenda[0].0 = (32 + 3 * seed) * SECOND;
         setup.scenario(seed, "STOP-3")
     };
-    check(scenario, 2..4);
-    // The invariant's cautious estimate finds no route here, so it would excuse a loss.
-    check_without_excuses(scenario, 0..2);
+    check(scenario, 0..4);
 }
 
 #[test]
