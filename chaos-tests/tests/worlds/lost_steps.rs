@@ -28,7 +28,10 @@ impl LostSteps {
         if excuses.is_empty() || seed >= LISTED_BELOW || self.listed.contains(&seed) {
             return Ok(());
         }
-        Err(format!("steps are lost ({excuses:?}), but lost_steps.txt lacks it for {}", self.scenario))
+        Err(format!(
+            "steps are lost ({excuses:?}), but lost_steps.txt lacks it for {}",
+            self.scenario
+        ))
     }
 
     /// Names the listed seeds among those that have lost nothing.

@@ -10,7 +10,8 @@
 //! [`command::Command`]s, which the control group orders, and each change is told
 //! as [`command::Event`]s. Nodes send a [`report::NodeReport`] with every beat;
 //! the leader puts the newest ones into a [`planner::View`], and
-//! [`planner::decide`] says which commands to propose and why:
+//! [`planner::decide`] says which commands to propose and why. It wraps `next_decision`, which
+//! the leader calls:
 //!
 //! ```text
 //!  reports ──► View ──► planner::decide ──► commands ──► JobState::apply ──► events

@@ -9,6 +9,7 @@ use std::{
 use super::{collect, root};
 
 const AGENT: &str = "actors/src/agent";
+const PLANNER: &str = "elastic/job/src/planner";
 
 #[test]
 fn the_agent_has_at_most_ten_entries() {
@@ -26,8 +27,8 @@ fn the_entries_of_the_agent_form_no_cycle() {
         module.retain(|part| *part != "mod");
         let Some(&entry) = module.first() else { continue };
         let (product, tests) = code.split_once("mod tests {").unwrap_or((&code, ""));
-        let mut used = entries_named(product, module.len());
-        used.extend(entries_named(tests, module.len() + 1));
+        let mut used = entries_named(product, "agent", module.len());
+        used.extend(entries_named(tests, "agent", module.len() + 1));
         used.remove(entry);
         imports.entry(entry.to_owned()).or_default().extend(used);
     }
@@ -42,6 +43,32 @@ fn the_entries_of_the_agent_form_no_cycle() {
         imports.values_mut().for_each(|used| _ = used.remove(&lowest));
     }
     assert!(imports.is_empty(), "there is a cycle among these: {imports:#?}");
+}
+
+#[test]
+fn the_planner_is_the_stack_that_its_documentation_lists() {
+    let overview = fs::read_to_string(root().join(PLANNER).join("mod.rs")).unwrap();
+    let rows = overview.lines().filter(|line| line.starts_with("//! |"));
+    let stack = Vec::from_iter(rows.flat_map(|row| row.split('`').skip(1).step_by(2)));
+    let mut unseen = BTreeSet::from_iter(&stack);
+    for (path, code) in sources(PLANNER) {
+        let path = path.strip_prefix(PLANNER).unwrap().with_extension("");
+        let file = path.iter().next().and_then(|part| part.to_str()).unwrap();
+        if matches!(file, "mod" | "tests") {
+            continue;
+        }
+        let at = stack.iter().position(|it| *it == file);
+        let below = &stack[at.unwrap_or_else(|| panic!("mod.rs does not list {file}"))..];
+        unseen.remove(&below[0]);
+        let product = code.split("mod tests {").next().unwrap();
+        // Any other item of mod.rs is a re-export, which could hide a cycle.
+        let shared = ["Effect", "Limits", "first_of"];
+        for used in entries_named(product, "planner", path.iter().count()) {
+            let is_below = below.iter().chain(&shared).any(|it| *it == used);
+            assert!(is_below, "{file} uses {used}, which is not below it");
+        }
+    }
+    assert!(unseen.is_empty(), "mod.rs lists files that do not exist: {unseen:?}");
 }
 
 /// An `Ext` type extends a released type that cannot grow. The product runs on types that can.
@@ -94,13 +121,14 @@ fn words(code: &str) -> Vec<&str> {
     code.split(|character| !is_in_word(character)).filter(|word| !word.is_empty()).collect()
 }
 
-/// The members of `crate::agent` that `code` names, in a module that is `depth` levels below it.
-fn entries_named(code: &str, depth: usize) -> BTreeSet<String> {
+/// The members of `crate::{parent}` that `code` names, in a module that is `depth` levels below it.
+fn entries_named(code: &str, parent: &str, depth: usize) -> BTreeSet<String> {
+    let absolute = format!("crate::{parent}::");
     let relative = "super::".repeat(depth);
     let mut entries = BTreeSet::new();
     for (start, _) in code.match_indices("crate::").chain(code.match_indices("super::")) {
         for path in expand(&mut &code[start..]) {
-            let rest = path.strip_prefix("crate::agent::").or(path.strip_prefix(&relative));
+            let rest = path.strip_prefix(&absolute).or(path.strip_prefix(&relative));
             entries.extend(rest.and_then(|rest| rest.split("::").next()).map(str::to_owned));
         }
     }

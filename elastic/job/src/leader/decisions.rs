@@ -6,7 +6,7 @@ use super::{Moment, live::Leader};
 use crate::{
     Generation, NodeId, WorkerId, explosion,
     plan::{Purpose, Restore},
-    planner::{self, Limits, absence, layout},
+    planner::{self, Limits, absence},
     unstable::{Decision, JobState, Standby, View, cost::Search},
 };
 
@@ -107,7 +107,7 @@ impl Leader {
         if self.noted == subject || !state.is_going() {
             return Vec::new();
         }
-        let notes = self.priced(|view| layout::notes(state, view, !self.has_hinted));
+        let notes = self.priced(|view| planner::standbys::notes(state, view, !self.has_hinted));
         let Some((standby, hints)) = notes.flatten() else { return Vec::new() };
         self.noted = subject;
         self.has_hinted |= !hints.is_empty();

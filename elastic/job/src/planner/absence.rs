@@ -17,9 +17,8 @@ use crate::{
     failure::FailureKind,
     plan::{Member, Plan, Purpose, Stop, WorkerRef},
     planner::{
-        Limits, first_of, handover,
-        mesh::{self, is_leaving, workers_of_plan},
-        sealing,
+        Limits, donors, first_of, holdings, pool,
+        ranks::{is_leaving, is_suspected, members, workers_of_plan},
         view::View,
     },
     report::{Progress, WorkerState},
@@ -27,22 +26,10 @@ use crate::{
     trust::Trust,
     unstable::JobState,
 };
-use patience::{Missing, Waited};
+use patience::Missing;
 
 /// The longest wait for an absent rank, in step timeouts.
 pub(super) const MAX_WAIT: u32 = 10;
-
-/// What the leader tracks about absent workers. It is not replicated.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Absences {
-    /// Nodes that an operator has declared dead.
-    pub(crate) declared: BTreeSet<NodeId>,
-    /// How long each rank has been absent while this leader was running.
-    pub(crate) durations: BTreeMap<WorkerRef, Duration>,
-    pub(crate) waited: Waited,
-    /// How long the latest start of a node's workers took, or zero if this leader has seen none.
-    pub(crate) start_time: Duration,
-}
 
 /// [`Absences::durations`] after `elapsed`. Trying a broken link again does not restart its wait.
 pub(crate) fn advance(
@@ -143,10 +130,6 @@ pub(super) fn forbids_rollback(state: &JobState, view: &View, limits: &Limits) -
     })
 }
 
-pub(super) fn is_suspected(state: &JobState, view: &View, worker: &WorkerRef) -> bool {
-    state.may_be_alive(worker) && (!state.is_current(worker) || view.is_unresponsive(worker))
-}
-
 /// If the mesh is kept although it has `lost` members, returns the reason for the user. The
 /// generation continues when they answer, or the next one includes their replacements. `enough` is
 /// whether the job can train without them.
@@ -196,12 +179,12 @@ fn hold_only_copy(state: &JobState, view: &View, plan: &Plan, lost: &[&Member]) 
     };
     state.is_sealed()
         && rest.iter().all(has_unsaved_step)
-        && !handover::hold_every_shard(state, view, plan, &rest)
+        && !holdings::hold_throughout(state, view, plan, &rest)
 }
 
 /// The holders that are back from an absence, if the unsealed plan would lose steps without them.
 pub(super) fn returned(state: &JobState, view: &View) -> Vec<WorkerRef> {
-    let members = state.plan.as_ref().map_or(&[][..], |plan| &plan.members);
+    let members = members(state);
     let may_lack_holder = || {
         state.is_recovering()
             || state.has_notice()
@@ -212,9 +195,9 @@ pub(super) fn returned(state: &JobState, view: &View) -> Vec<WorkerRef> {
     }
     let planned = among(workers_of_plan(state));
     let holds = among(state.holders());
-    let ready = mesh::ready(state, view).into_iter().map(|member| member.worker);
+    let ready = pool::ready(state, view).into_iter().map(|member| member.worker);
     let back: Vec<_> = ready.filter(|worker| holds(worker) && !planned(worker)).collect();
-    let is_needed = || sealing::hold_newest(state, view, members) == Some(false);
+    let is_needed = || donors::lose_no_step(state, view, members) == Some(false);
     if !back.is_empty() && is_needed() { back } else { Vec::new() }
 }
 
@@ -222,8 +205,8 @@ pub(super) fn returned(state: &JobState, view: &View) -> Vec<WorkerRef> {
 pub(crate) fn unneeded(state: &JobState, view: &View, limits: &Limits) -> Vec<(NodeId, WorkerId)> {
     let needed = LazyCell::new(|| {
         let is_idle = state.plan.as_ref().is_none_or(|plan| plan.members.is_empty());
-        let ready = || mesh::ready(state, view);
-        let others_suffice = is_idle && sealing::hold_newest(state, view, &ready()) == Some(true);
+        let ready = || pool::ready(state, view);
+        let others_suffice = is_idle && donors::lose_no_step(state, view, &ready()) == Some(true);
         let awaited = awaited(state, view, limits).into_iter().filter(|_| !others_suffice);
         awaited.map(|worker| (worker.node.clone(), worker.worker)).collect::<BTreeSet<_>>()
     });

@@ -1,5 +1,4 @@
-//! Decides whether the newest plan gives way to the `next` mesh now, and why (GN-1). A *leaver* is
-//! a rank on a node that is leaving, and a *notice* is a cloud's warning of a preemption.
+//! Decides whether the newest plan gives way to the `next` mesh now, and why (GN-1).
 
 use std::collections::BTreeSet;
 
@@ -10,14 +9,20 @@ use crate::{
     deadlines::PlannerDeadline,
     plan::{Member, Plan, Purpose, Stop, WorkerRef},
     planner::{
-        Limits, absence, broken_links, checkpoints, ending,
+        Limits, absence, broken_links, checkpoints, donors, ending,
         evacuation::Move,
-        growth::{abandons_step, grows, settled},
-        handover::{self, Save},
-        layout, memory,
-        mesh::{can_train, is_leaving, is_training, outgoing, wanted, workers_of_plan},
-        planning::{NextMesh, reached},
-        sealing,
+        exclusion::wanted,
+        growth::{abandons_step, grows, improves, settled},
+        handover, holdings, memory,
+        next_mesh::NextMesh,
+        pool::can_train,
+        progress::{self, is_training, last_step, reached},
+        ranks::{
+            has_leaver, has_notice, has_writer, is_leaving, is_suspected, node_names, non_writers,
+            plan_has_writer, workers_of_plan,
+        },
+        savers::outgoing,
+        uploads::{self, Save},
         view::View,
         writers,
     },
@@ -95,7 +100,7 @@ pub(super) fn cause(state: &JobState, view: &View, limits: &Limits, next: &NextM
     };
     let members = plan.members.iter();
     let leaving = members.filter(|member| is_leaving(state, &member.worker.node)).collect();
-    let save = handover::save(state, view);
+    let save = uploads::planned_save(state, view);
     let situation = Situation { state, view, limits, plan, leaving, save, next };
     RULES.iter().find_map(|rule| rule(&situation)).unwrap_or(Cause::None)
 }
@@ -147,7 +152,7 @@ fn lost_members(&Situation { state, view, limits, plan, next, .. }: &Situation) 
     if let Some(line) = absence::postpones_plan(state, view, limits, (plan, &lost), next.enough) {
         return Some(Cause::Waiting(line));
     }
-    let suspected = lost.iter().all(|member| absence::is_suspected(state, view, &member.worker));
+    let suspected = lost.iter().all(|member| is_suspected(state, view, &member.worker));
     let only_joiners = only_joiners(state, plan, &lost);
     let stop = if only_joiners { Stop::AtStepBoundary } else { Stop::Now };
     // The workers of a lost node share one reason.
@@ -180,8 +185,7 @@ fn lost_rank_blocks_step(
     &Situation { state, view, limits, plan, .. }: &Situation,
 ) -> Option<Cause> {
     let has_stopped = |member: &Member| {
-        let answer = view.worker(state, &member.worker).and_then(|report| report.sealed.as_ref());
-        answer.is_some_and(|answer| answer.generation == plan.generation)
+        holdings::of(state, view, &member.worker).answer_to(plan.generation).is_some()
     };
     let waits = plan.stop == Stop::AtStepBoundary
         && !state.is_sealed()
@@ -191,7 +195,7 @@ fn lost_rank_blocks_step(
         return None;
     }
     let gone = state.sealed_members.iter().find(|worker| !is_working(state, view, worker))?;
-    let suspected = absence::is_suspected(state, view, gone);
+    let suspected = is_suspected(state, view, gone);
     let reason = format!("lost {}", why_lost(state, view, gone));
     Some(Cause::Plan(Because { suspected, ..Because::failure(reason) }))
 }
@@ -245,7 +249,7 @@ fn holders_came_back(&Situation { state, view, next, .. }: &Situation) -> Option
 fn more_notices_may_follow(
     &Situation { state, view, limits, next, .. }: &Situation,
 ) -> Option<Cause> {
-    let shrinks = next.can_train() && !handover::has_notice(state, &next.ranks);
+    let shrinks = next.can_train() && !has_notice(state, &next.ranks);
     let waited = view.now.saturating_sub(view.warned_at?);
     (shrinks && waited < PlannerDeadline::Wave.of(limits)).then_some(Cause::None)
 }
@@ -264,11 +268,11 @@ fn evacuation(situation: &Situation) -> Option<Cause> {
 /// copies their shards to the other ranks (the handover), and the second drops them.
 fn members_cannot_write(situation: &Situation) -> Option<Cause> {
     let &Situation { state, view, plan, next, .. } = situation;
-    let nodes = writers::non_writers(state, &plan.members);
+    let nodes = non_writers(state, &plan.members);
     if nodes.is_empty() || situation.save == Some(Save::Done) || !next.enough {
         return None;
     }
-    let last_save = state.checkpoints.get(&ending::last_step(state, view));
+    let last_save = state.checkpoints.get(&last_step(state, view));
     if last_save.is_some_and(|save| (save.era, save.generation) == (plan.era, plan.generation)) {
         return None;
     }
@@ -280,28 +284,28 @@ fn members_cannot_write(situation: &Situation) -> Option<Cause> {
     {
         return None;
     }
-    let gains_writer = !writers::plan_has_writer(state) && writers::has_writer(state, &next.ranks);
+    let gains_writer = !plan_has_writer(state) && has_writer(state, &next.ranks);
     let has_handed_over = state.non_writers_handed_over() && !gains_writer;
     // The copies that the ranks of a save are about to report may make a handover needless.
     let may_have_copies = is_urgent
-        && handover::restores_from_memory(state)
-        && !handover::have_all_restored(state, view, plan);
+        && progress::restores_from_memory(state)
+        && !progress::have_all_restored(state, view, plan);
     if next.precedes_save && (has_handed_over || may_have_copies || !state.is_sealed()) {
         return Some(Cause::None);
     }
     // LOAD-2: a rank whose read hangs cannot answer the plan, and the others need not wait for it.
     let holds_up_seal = || {
-        sealing::hold_newest(state, view, &plan.members).is_none()
-            && sealing::hold_newest(state, view, &next.ranks) == Some(true)
+        donors::lose_no_step(state, view, &plan.members).is_none()
+            && donors::lose_no_step(state, view, &next.ranks) == Some(true)
     };
     if !state.is_sealed() && !holds_up_seal() {
         return None;
     }
     let names = first_of(&nodes, ", ", ToString::to_string);
-    let remaining = writers::non_writers(state, &next.ranks).len();
+    let remaining = non_writers(state, &next.ranks).len();
     if remaining == 0 || (has_handed_over && next.can_train() && remaining < nodes.len()) {
         // A node that cannot read the checkpoint would never reach a step boundary.
-        let stop = if writers::is_loading(state, view) { Stop::Now } else { Stop::AtStepBoundary };
+        let stop = if progress::is_loading(state, view) { Stop::Now } else { Stop::AtStepBoundary };
         let reason = format!("{names} cannot write checkpoints");
         return Some(Cause::Plan(Because::change(stop, reason)));
     }
@@ -311,9 +315,9 @@ fn members_cannot_write(situation: &Situation) -> Option<Cause> {
 
 /// STORE-4: a rank that was planned as a non-writer skips saves until its next generation.
 fn members_write_again(&Situation { state, view, plan, .. }: &Situation) -> Option<Cause> {
-    let givers = state.leavers().iter().filter_map(|rank| plan.members.get(*rank as usize));
+    let non_saving = state.leavers().iter().filter_map(|rank| plan.members.get(*rank as usize));
     let is_usable = |name| state.is_writer(name) && !is_leaving(state, name);
-    let recovered = Vec::from_iter(givers.filter(|member| is_usable(&member.worker.node)));
+    let recovered = Vec::from_iter(non_saving.filter(|member| is_usable(&member.worker.node)));
     let is_due = !recovered.is_empty()
         && is_training(state, view)
         && reached(state, view) < state.spec.total_steps;
@@ -325,7 +329,7 @@ fn incomplete_save(&Situation { state, view, plan, next, .. }: &Situation) -> Op
     let save = view.incomplete_save.filter(|(generation, _)| *generation == plan.generation)?;
     let (_, step) = save;
     let is_awaited = plan.purpose == Purpose::SaveAndStop
-        || step >= ending::last_step(state, view)
+        || step >= last_step(state, view)
         || view.stops_after_save == Some(save);
     (is_awaited && next.enough && !state.checkpoints.contains_key(&step)).then(|| {
         after_step(format!("the checkpoint of step {step} lacks shards, and is saved again"))
@@ -338,7 +342,7 @@ fn damaged_last_checkpoint(
 ) -> Option<Cause> {
     let step = state.distrusted.filter(|step| !state.checkpoints.contains_key(step))?;
     let is_stop = save.is_some() && step == state.seal.as_ref()?.restore.step();
-    let is_awaited = is_stop || step >= ending::last_step(state, view);
+    let is_awaited = is_stop || step >= last_step(state, view);
     (is_awaited && next.enough && state.is_sealed())
         .then(|| now(format!("the checkpoint of step {step} is damaged, and is saved again")))
 }
@@ -352,7 +356,7 @@ fn save_instead_of_resharding(
     let saves = (plan.purpose, next.purpose) == (Purpose::Train, Purpose::SaveAndStop)
         && outgoing(state, view).is_some()
         && (state.phase == Phase::Stopping
-            || (handover::has_notice(state, &plan.members) && !state.sealed_to_save)
+            || (has_notice(state, &plan.members) && !state.sealed_to_save)
             || !can_train(state, view, &wanted(state, view)));
     saves.then(|| after_step("saving instead of resharding"))
 }
@@ -363,7 +367,7 @@ fn new_leavers(situation: &Situation) -> Option<Cause> {
     if next.purpose != Purpose::Train || !handover::is_outdated(state, view, plan, &next.ranks) {
         return None;
     }
-    let hands_over = next.ranks.iter().any(|member| is_leaving(state, &member.worker.node));
+    let hands_over = has_leaver(state, &next.ranks);
     Some(after_step(match hands_over {
         true => situation.before_leaving("handing over"),
         false => situation.who_leaves(),
@@ -375,8 +379,8 @@ fn enough_nodes_during_save(situation: &Situation) -> Option<Cause> {
     let &Situation { state, view, plan, next, .. } = situation;
     let resumes = situation.save == Some(Save::Pending)
         && next.can_train()
-        && !next.ranks.iter().any(|member| is_leaving(state, &member.worker.node))
-        && handover::hold_every_shard(state, view, plan, &next.ranks);
+        && !has_leaver(state, &next.ranks)
+        && holdings::hold_throughout(state, view, plan, &next.ranks);
     resumes.then(|| match situation.leaving.is_empty() {
         true => after_step("enough nodes are ready"),
         false => after_step(situation.who_leaves()),
@@ -443,7 +447,7 @@ fn faster_layout(situation: &Situation) -> Option<Cause> {
     let &Situation { state, view, plan, next, .. } = situation;
     let improves = situation.joiners().is_empty()
         && situation.leaving.is_empty()
-        && layout::improves(state, view, plan, &next.ranks);
+        && improves(state, view, plan, &next.ranks);
     improves.then(|| {
         let because = Because::change(Stop::AtStepBoundary, "another layout is faster");
         Cause::Plan(Because { kind: Some(PlanCause::FasterLayout), ..because })
@@ -454,7 +458,7 @@ fn joiners(situation: &Situation) -> Option<Cause> {
     let &Situation { state, view, limits, plan, next, .. } = situation;
     let joiners = situation.joiners();
     // STOP-1: nobody joins at the price of a rollback.
-    if joiners.is_empty() || !handover::hold_every_shard(state, view, plan, &next.ranks) {
+    if joiners.is_empty() || !holdings::hold_throughout(state, view, plan, &next.ranks) {
         return None;
     }
     // STORE-2: the leavers may be the only nodes that can save.
@@ -506,12 +510,6 @@ impl Situation<'_> {
 
 fn stop_reason(state: &JobState) -> &'static str {
     state.stop_cause().unwrap_or(StopCause::Request).reason()
-}
-
-pub(super) fn node_names(mut members: Vec<&Member>) -> String {
-    members.sort_by_key(|member| &member.worker.node);
-    members.dedup_by_key(|member| &member.worker.node);
-    first_of(&members, ", ", |member| member.worker.node.to_string())
 }
 
 /// GN-6: whether the mesh that still trains has lost nobody, so that it need not abort its step.

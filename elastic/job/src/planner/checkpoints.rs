@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     NodeId, Step,
-    planner::{Effect, view::View, writers},
+    planner::{Effect, progress, view::View},
     report::{SaveFailed, ShardSaved},
     unstable::{Command, Decision, JobState, SaveKey},
 };
@@ -31,7 +31,7 @@ pub(super) fn decide(state: &JobState, view: &View) -> Decision {
         }
     }
     // LOAD-1: retention would read the checkpoint that the ranks are about to load.
-    if writers::is_loading(state, view) {
+    if progress::is_loading(state, view) {
         return decision;
     }
     retire(state, view, &mut decision);

@@ -9,7 +9,7 @@ use std::{
 use crate::{
     era::former,
     plan::{Member, Shard, WorkerRef},
-    planner::view::View,
+    planner::{holdings, view::View},
     unstable::JobState,
 };
 
@@ -38,14 +38,13 @@ fn smallest_cover(
     // A standby that joined the generation may still hold the shards of an old step. A worker
     // counts once it has restored, or if its state was at most one step behind the seal.
     let is_current = |worker: &&WorkerRef| {
-        let restored = view.health(state, worker).and_then(|of| of.tolerance_in(seal.generation));
-        let brought = view.worker(state, worker).and_then(|of| of.sealed.as_ref()?.position.step());
+        let row = holdings::of(state, view, worker);
         (trained.contains(worker) || trained.contains(&former(worker)))
-            && (restored.is_some() || brought.is_none_or(|step| step.next() >= seal.restore))
+            && (row.has_copies_in(seal.generation) || !row.is_behind(seal.restore))
     };
     let shards = |group: &Vec<Member>| -> Vec<Shard> {
         let workers = group.iter().map(|member| &member.worker).filter(is_current);
-        workers.flat_map(|worker| view.shards(state, worker)).copied().collect()
+        workers.flat_map(|worker| holdings::of(state, view, worker).shards).copied().collect()
     };
     let held: Vec<_> = groups.iter().map(shards).collect();
     let layouts: BTreeSet<_> = held.iter().flatten().map(|shard| shard.layout()).collect();

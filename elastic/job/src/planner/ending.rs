@@ -4,9 +4,10 @@ use crate::{
     Step,
     failure::FailureKind,
     planner::{
-        Limits, absence, checkpoints,
-        handover::{self, Save},
-        mesh::can_save,
+        Limits, absence, checkpoints, handover,
+        pool::can_save,
+        progress::last_step,
+        uploads::{self, Save},
         view::View,
         worker_errors,
     },
@@ -36,11 +37,11 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
         );
         return vec![Command::Fail { why, final_: true, at, kind: Some(FailureKind::Other) }];
     }
-    let save = handover::save(state, view);
+    let save = uploads::planned_save(state, view);
     // STOP-1: the state is saved first.
     if state.preemptions_in_a_row > state.spec.max_preemptions
         && state.phase != Phase::Stopping
-        && !handover::must_save(state, view, &[])
+        && !handover::needs_save(state, view, &[])
     {
         let why = format!(
             "{} nodes left without a committed step between them (elastic.max_preemptions = {})",
@@ -84,13 +85,6 @@ pub(super) fn job_failure(state: &JobState, view: &View) -> Option<Command> {
     Some(Command::Fail { why: why.into(), final_: true, at: view.clock, kind: Some(kind) })
 }
 
-/// The configured last step, or the earlier one at which a rank's script stopped training.
-pub(super) fn last_step(state: &JobState, view: &View) -> Step {
-    let members = state.plan.iter().flat_map(|plan| &plan.members);
-    let done = members.filter_map(|member| view.worker(state, &member.worker)?.finished.as_ref());
-    done.map(|done| done.step).fold(state.spec.total_steps, Step::min)
-}
-
 /// ST-4: every rank applied the last step, the last checkpoint is committed,
 /// and somebody has the final figures.
 fn finished(state: &JobState, view: &View) -> Option<Command> {
@@ -120,7 +114,7 @@ fn finished(state: &JobState, view: &View) -> Option<Command> {
 /// Ranks report that the last save failed only after `elastic.storage_timeout_s` (STORE-1).
 /// Earlier checkpoints stay, and the same command goes on from them.
 fn last_save_failed(state: &JobState, view: &View) -> Option<String> {
-    let (step, why) = match handover::save(state, view) {
+    let (step, why) = match uploads::planned_save(state, view) {
         Some(Save::Failed(step, why)) if state.phase == Phase::Stopping => (step, why),
         _ => {
             let step = last_step(state, view);

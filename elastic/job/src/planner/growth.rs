@@ -7,13 +7,14 @@ use crate::{
     mesh::Mesh,
     plan::{Member, Plan, Purpose, Stop, Timestamp},
     planner::{
-        Limits, layout,
-        mesh::{distinct_nodes, mesh},
+        Limits, holdings,
+        layout::{self, mesh},
+        ranks::distinct_nodes,
         view::View,
     },
     report::WorkerState,
-    state::{Standing, suspicion::among},
-    unstable::JobState,
+    state::{Standing, plan_cause::LAYOUT_CHANGES, suspicion::among},
+    unstable::{JobState, cost::saves},
 };
 
 /// Incidents that say what is to be expected.
@@ -28,6 +29,11 @@ const LARGE_JOB: (usize, Duration) = (8, Duration::from_secs(5));
 const MIN_GAIN: f64 = 0.01;
 /// The seconds that abandoning a step must save. The new mesh cannot connect in the background.
 const MIN_ABANDONED: f64 = 60.0;
+
+/// The share of a step that a plan must save, if it changes nothing but the layout.
+pub(super) const MIN_SAVING: f64 = 0.07;
+/// At most [`LAYOUT_CHANGES`] such plans in this time, or a wrong estimate could keep resharding.
+const CHANGE_WINDOW_MICROS: u64 = 6 * 3600 * 1_000_000;
 
 /// In seconds. Without measurements, in the micro-batches of the busiest pipeline.
 pub(super) fn step_time(state: &JobState, view: &View, mesh: Mesh) -> f64 {
@@ -114,12 +120,13 @@ pub(super) fn abandons_step(state: &JobState, view: &View, plan: &Plan, wanted: 
 /// `ranks` would compute it anew. `None` unless a step is under way.
 fn times_to_finish(state: &JobState, view: &View, plan: &Plan, ranks: usize) -> Option<[f64; 2]> {
     let generation = state.chain.last()?.generation;
-    let report = view.worker(state, state.sealed_members.first()?)?;
+    let first = state.sealed_members.first()?;
+    let report = view.worker(state, first)?;
     let progress = report.progress.filter(|progress| progress.generation == generation);
     let has_restored =
         progress.is_some() || report.resumed.is_some_and(|of| of.generation == generation);
-    let has_stopped = !state.is_sealed()
-        && report.sealed.as_ref().is_some_and(|of| of.generation == plan.generation);
+    let has_stopped =
+        !state.is_sealed() && holdings::of(state, view, first).answer_to(plan.generation).is_some();
     let is_last = progress.is_some_and(|progress| progress.step >= state.spec.total_steps);
     if !has_restored || has_stopped || is_last {
         return None;
@@ -182,4 +189,19 @@ pub(super) fn median_pause<'a>(past: impl DoubleEndedIterator<Item = &'a Inciden
 fn pause(incident: &Incident) -> Option<u64> {
     let since_seal = incident.resumed?.0.saturating_sub(incident.sealed?.0);
     Some(since_seal.saturating_sub(incident.timing.step_micros))
+}
+
+/// Whether the `wanted` ranks, which all train already, are worth a new layout.
+pub(super) fn improves(state: &JobState, view: &View, plan: &Plan, wanted: &[Member]) -> bool {
+    let step = view.pricing.step_seconds(plan.generation);
+    let Some(((costs, given), step)) = view.pricing.auto().zip(step) else { return false };
+    let Some(next) = layout::of(state, view, wanted.len()) else { return false };
+    let [before, after] = [state.mesh(), next].map(|mesh| costs.score(mesh, given));
+    // Without a probe, the estimates may be far below the real step.
+    let [before, after] = [before, after].map(|time| time + (step - before).max(0.0));
+    let is_recent = |at: &&Timestamp| view.clock.0.saturating_sub(at.0) < CHANGE_WINDOW_MICROS;
+    saves(before, after, MIN_SAVING)
+        && state.layout_changes.iter().filter(is_recent).count() < LAYOUT_CHANGES
+        && pays(state, view, before, after)
+        && holdings::hold_throughout(state, view, plan, wanted)
 }

@@ -9,9 +9,9 @@ use crate::{
     failure::FailureKind,
     integrity::{Corruption, QUARANTINED},
     plan::Restore,
-    planner::{first_of, mesh, view::View},
+    planner::{exclusion, first_of, ranks::is_suspect, view::View},
     report::{SCRIPT_FAILED, WorkerState},
-    unstable::{Arithmetic, Command, JobState},
+    unstable::{Command, JobState},
 };
 
 /// Advice for a script whose ranks differ although no node stands out. Only without exact
@@ -26,11 +26,6 @@ const ENGINE_KERNELS: &str = "kernels that do not repeat their bits. To train wi
 const CALLBACKS: &str = "Callbacks that only rank 0 runs, such as on_step, must not change the \
     model, the optimizer or anything that the loss reads. Use after_update, in the same way on \
     every rank";
-
-/// Whether a failed check has named the node, without enough evidence to remove it.
-pub(super) fn is_suspect(state: &JobState, node: &NodeId) -> bool {
-    state.nodes.get(node).is_some_and(|node| node.arithmetic == Arithmetic::Suspect)
-}
 
 /// Responds to a failed check, beyond the rollback.
 ///
@@ -159,7 +154,7 @@ fn may_gain_majority(state: &JobState, view: &View) -> bool {
     let heard = view.live(state).filter_map(|(_, _, heard)| heard);
     let mut workers = heard.flat_map(|heard| heard.workers());
     workers.any(|worker| worker.state == WorkerState::Starting)
-        || mesh::wanted(state, view).len() > state.sealed_members.len()
+        || exclusion::wanted(state, view).len() > state.sealed_members.len()
 }
 
 /// Whether nondeterministic kernels are the likely cause: the ranks have never agreed on a

@@ -4,7 +4,7 @@
 use crate::{
     NodeId,
     failure::FailureKind,
-    planner::{mesh::workers_of_plan, view::View},
+    planner::{ranks::workers_of_plan, view::View},
     report::{WorkerReport, WorkerState},
     state::Standing,
     unstable::{

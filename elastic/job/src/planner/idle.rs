@@ -3,8 +3,7 @@
 
 use crate::{
     deadlines::PlannerDeadline,
-    plan::Member,
-    planner::{Limits, layout, mesh, sealing, view::View, writers},
+    planner::{Limits, donors, layout, pool, savers, view::View},
     report::WorkerState,
     unstable::JobState,
 };
@@ -25,7 +24,7 @@ pub(super) fn is_gathering(state: &JobState, view: &View, limits: &Limits) -> bo
 }
 
 /// Whether a job with too few nodes saves now. The state must fit on them, or it would be lost.
-pub(super) fn must_save(state: &JobState, view: &View, limits: &Limits) -> bool {
+pub(super) fn saves_while_waiting(state: &JobState, view: &View, limits: &Limits) -> bool {
     let Some(plan) = state.plan.as_ref().filter(|plan| plan.members.is_empty()) else {
         return false;
     };
@@ -33,19 +32,10 @@ pub(super) fn must_save(state: &JobState, view: &View, limits: &Limits) -> bool 
     let waited = before_era + view.now.saturating_sub(view.planned_since);
     // Any other empty plan follows a save, which is repeated if it has failed.
     let delay = if plan.failure { PlannerDeadline::SaveWhileIdle.of(limits) } else { limits.step };
-    if waited < delay || !mesh::can_save(state, view) {
+    if waited < delay || !pool::can_save(state, view) {
         return false;
     }
-    let savers = mesh::savers(state, view);
-    sealing::step_in_memory(state, view, &savers) > Some(state.saved_step())
-        && has_room(state, view, &savers)
-}
-
-/// Whether the state fits on the devices of these ranks. One that holds such a shard proves it.
-pub(super) fn has_room(state: &JobState, view: &View, savers: &[Member]) -> bool {
-    let Some(mesh) = layout::of(state, view, savers.len()) else { return false };
-    let mut held = savers.iter().filter_map(|of| view.worker(state, &of.worker)?.sealed.as_ref());
-    held.any(|of| of.lineage.is_some() && of.shard.layout() == mesh.shard(0).layout())
-        || writers::is_no_larger(state, mesh)
-        || view.pricing.holds_state(mesh)
+    let savers = savers::usual_savers(state, view);
+    donors::step_in_memory(state, view, &savers) > Some(state.saved_step())
+        && layout::has_room(state, view, &savers)
 }

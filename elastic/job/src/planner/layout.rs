@@ -6,25 +6,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     NodeId,
     mesh::Mesh,
-    plan::{Member, Plan, Timestamp},
+    plan::Member,
     planner::{
-        cover, growth, handover,
-        health::is_suspect,
-        memory,
-        mesh::{is_leaving, is_training, mesh, ready, wanted, workers_of_plan},
+        cover, holdings,
+        progress::is_training,
+        ranks::{has_leaver, is_suspect, workers_of_plan},
         view::View,
     },
-    state::{plan_cause::LAYOUT_CHANGES, suspicion::among},
+    state::suspicion::among,
     unstable::{
         JobState,
-        cost::{Candidate, order, saves},
+        cost::{Candidate, order},
     },
 };
 
-/// The share of a step that a plan must save, if it changes nothing but the layout.
-pub(super) const MIN_SAVING: f64 = 0.07;
-/// At most [`LAYOUT_CHANGES`] such plans in this time, or a wrong estimate could keep resharding.
-const CHANGE_WINDOW_MICROS: u64 = 6 * 3600 * 1_000_000;
+/// The best mesh of at most `ranks` ranks, if they can form one.
+pub(super) fn mesh(state: &JobState, ranks: u32) -> Option<Mesh> {
+    state.spec.parallel.fit(state.spec.sharding, ranks, state.micro_batches)
+}
 
 /// The layout of a new mesh of at most so many ranks.
 pub(super) fn of(state: &JobState, view: &View, ranks: usize) -> Option<Mesh> {
@@ -42,11 +41,10 @@ pub(super) fn planned(
     members: &[Member],
     only_saves: bool,
 ) -> Option<Mesh> {
-    let hurries = only_saves || members.iter().any(|member| is_leaving(state, &member.worker.node));
+    let hurries = only_saves || has_leaver(state, members);
     let is_same = members.iter().map(|member| &member.worker).eq(&state.sealed_members);
     let kept = if hurries && is_same { state.sealed_mesh() } else { None };
-    let old = memory::old_mesh(state, view).filter(|(ranks, _)| only_saves && ranks == members);
-    old.map(|(_, mesh)| mesh).or(kept).or_else(|| of(state, view, members.len()))
+    kept.or_else(|| of(state, view, members.len()))
 }
 
 /// Orders the candidates by node for [`size`], which drops them from the end: first nodes that lack
@@ -102,7 +100,7 @@ pub(super) fn size(state: &JobState, view: &View, candidates: &[Member]) -> usiz
     let may_shrink = costs.model.auto && state.is_sealed() && is_training(state, view);
     let Some(plan) = state.plan.as_ref().filter(|_| may_shrink) else { return fastest(holders) };
     let loses_state = |size: &usize| {
-        *size < holders && !handover::hold_every_shard(state, view, plan, &candidates[..*size])
+        *size < holders && !holdings::hold_throughout(state, view, plan, &candidates[..*size])
     };
     match fastest(0) {
         size if loses_state(&size) => {
@@ -136,44 +134,19 @@ pub(super) fn arrange(state: &JobState, view: &View, members: &mut Vec<Member>) 
     *members = order.into_iter().flat_map(|at| nodes[at]).cloned().collect();
 }
 
-/// Whether the `wanted` ranks, which all train already, are worth a new layout.
-pub(super) fn improves(state: &JobState, view: &View, plan: &Plan, wanted: &[Member]) -> bool {
-    let step = view.pricing.step_seconds(plan.generation);
-    let Some(((costs, given), step)) = view.pricing.auto().zip(step) else { return false };
-    let Some(next) = of(state, view, wanted.len()) else { return false };
-    let [before, after] = [state.mesh(), next].map(|mesh| costs.score(mesh, given));
-    // Without a probe, the estimates may be far below the real step.
-    let [before, after] = [before, after].map(|time| time + (step - before).max(0.0));
-    let is_recent = |at: &&Timestamp| view.clock.0.saturating_sub(at.0) < CHANGE_WINDOW_MICROS;
-    saves(before, after, MIN_SAVING)
-        && state.layout_changes.iter().filter(is_recent).count() < LAYOUT_CHANGES
-        && growth::pays(state, view, before, after)
-        && handover::hold_every_shard(state, view, plan, wanted)
+/// Whether the state fits on the devices of these ranks. One that holds such a shard proves it.
+pub(super) fn has_room(state: &JobState, view: &View, savers: &[Member]) -> bool {
+    let Some(mesh) = of(state, view, savers.len()) else { return false };
+    let mut held = savers.iter().filter_map(|of| holdings::of(state, view, &of.worker).answer);
+    held.any(|of| of.lineage.is_some() && of.shard.layout() == mesh.shard(0).layout())
+        || is_no_larger(state, mesh)
+        || view.pricing.holds_state(mesh)
 }
 
-/// For the console, once the current mesh is measured: why ranks stand by, and which keys
-/// would make it much faster.
-pub(crate) fn notes(
-    state: &JobState,
-    view: &View,
-    with_hints: bool,
-) -> Option<(Option<String>, Vec<String>)> {
-    let is_measured = view.pricing.step_seconds(state.generation()).is_some();
-    let (costs, given) = view.pricing.calibrated().filter(|_| is_measured)?;
-    let mesh = state.mesh();
-    let per_node = costs.machine.ranks;
-    let most = (ready(state, view).len() as u32).min(state.spec.max_nodes.saturating_mul(per_node));
-    let all = of(state, view, most as usize)?;
-    let [step, larger] = [mesh, all].map(|mesh| costs.price(mesh).seconds(given.speeds));
-    let stands_by = larger > step && wanted(state, view).len() < all.ranks() as usize;
-    let standby = (stands_by && mesh.ranks() < all.ranks()).then(|| {
-        format!(
-            "{} of {} ranks train, and the rest stand by: with all, a step would take an estimated \
-             {larger:.2} s instead of {step:.2} s",
-            mesh.ranks(),
-            all.ranks(),
-        )
-    });
-    let least = state.spec.min_nodes.max(2).saturating_mul(per_node);
-    Some((standby, if with_hints { costs.hints(mesh, least..=most, given) } else { Vec::new() }))
+/// Whether `mesh` has the newest plan's stages in at least as many shards, so no rank holds more.
+pub(super) fn is_no_larger(state: &JobState, mesh: Mesh) -> bool {
+    let has_mesh = state.plan.as_ref().is_some_and(|plan| !plan.members.is_empty());
+    let new = mesh.shard(0);
+    let old = state.mesh().shard(0);
+    has_mesh && new.stages == old.stages && new.of >= old.of
 }

@@ -8,12 +8,12 @@ use crate::{
     failure::FailureKind,
     plan::Timestamp,
     planner::{
-        Limits, absence, evacuation,
-        exclusion::{self, Exclusion, Reason},
-        handover::{self, Save},
-        idle,
-        mesh::workers_of_plan,
-        uploads,
+        Limits, absence, handover, idle,
+        pool::{self, Exclusion, Reason},
+        progress,
+        ranks::{has_notice, workers_of_plan},
+        savers::savers,
+        uploads::{self, Save},
         view::{Heard, View},
     },
     report::NodeReport,
@@ -28,8 +28,8 @@ pub(super) fn deaths(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
     let dead = view.certainly_dead();
     let training: LazyCell<BTreeSet<&NodeId>, _> =
         LazyCell::new(|| workers_of_plan(state).map(|worker| &worker.node).collect());
-    let is_transferring = LazyCell::new(|| handover::is_transferring(state, view));
-    let can_save = LazyCell::new(|| !evacuation::savers(state, view).is_empty());
+    let is_transferring = LazyCell::new(|| progress::is_transferring(state, view));
+    let can_save = LazyCell::new(|| !savers(state, view).is_empty());
     let uploading = LazyCell::new(|| uploads::needed_nodes(state, view));
     // STOP-5: a warned node uses its time.
     let finishes_upload = |name| {
@@ -114,7 +114,7 @@ pub(super) fn held_back(state: &JobState, view: &View) -> Vec<Command> {
         let pause_micros = u64::try_from(pause.as_micros()).unwrap_or(u64::MAX);
         Some(Command::HoldBack { node, incarnation, stays, pause_micros, at: view.clock })
     };
-    exclusion::eligible(state, view).exclusions.into_iter().filter_map(announce).collect()
+    pool::eligible(state, view).exclusions.into_iter().filter_map(announce).collect()
 }
 
 /// Whether its store speaks under a newer process start, which is about to be admitted.
@@ -138,8 +138,8 @@ fn has_left(state: &JobState, view: &View, name: &NodeId, can_save: impl Fn() ->
         // STOP-3: its upload may yet be the one that arrives, or it may help with the next one.
         false => {
             let may_help = state.is_preempted(name) || state.holders().any(|of| of.node == *name);
-            let may_save = handover::save(state, view) == Some(Save::Pending)
-                || handover::has_notice(state, &plan.members);
+            let may_save = uploads::planned_save(state, view) == Some(Save::Pending)
+                || has_notice(state, &plan.members);
             !state.is_sealed() || (may_help && may_save)
         }
     };

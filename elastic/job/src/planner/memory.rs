@@ -7,11 +7,11 @@ use crate::{
     mesh::Mesh,
     plan::{Member, Purpose, Restore, Source},
     planner::{
-        handover::{self, Save},
-        layout,
-        mesh::mesh,
+        holdings,
+        layout::{self, mesh},
+        ranks::non_writers,
+        uploads::{self, Save},
         view::View,
-        writers,
     },
     unstable::JobState,
 };
@@ -21,8 +21,8 @@ fn shortages(view: &View) -> impl Iterator<Item = (&NodeId, &Shortage)> {
 }
 
 /// Whether a rank without a smaller layout waits for a save of its step.
-pub(super) fn must_save(state: &JobState, view: &View) -> bool {
-    let is_due = |shortage: &Shortage| match handover::save(state, view) {
+pub(super) fn awaits_save(state: &JobState, view: &View) -> bool {
+    let is_due = |shortage: &Shortage| match uploads::planned_save(state, view) {
         None => shortage.generation == state.generation(),
         Some(save) => save == Save::Pending,
     };
@@ -38,11 +38,11 @@ pub(super) fn old_mesh(state: &JobState, view: &View) -> Option<(Vec<Member>, Me
     let (plan, mesh) = (state.plan.as_ref()?, mesh(state, sources.len() as u32)?);
     let holder = |(rank, source): (u32, &Source)| {
         let member = plan.members.get(source.rank as usize)?;
-        let held = view.worker(state, &member.worker)?.sealed.as_ref()?.shard;
+        let held = holdings::of(state, view, &member.worker).own_shard()?;
         (held == source.shard && held == mesh.shard(rank)).then(|| member.clone())
     };
     let ranks = (0..mesh.ranks()).zip(sources).map(holder).collect::<Option<Vec<_>>>()?;
-    let can_save = ranks.len() == sources.len() && writers::non_writers(state, &ranks).is_empty();
+    let can_save = ranks.len() == sources.len() && non_writers(state, &ranks).is_empty();
     can_save.then_some((ranks, mesh))
 }
 

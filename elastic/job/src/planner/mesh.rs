@@ -1,82 +1,22 @@
 //! Who could train now: the best mesh that the ready workers can form.
 
-use std::{
-    cell::LazyCell,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     NodeId,
-    mesh::{Mesh, Parallel},
+    mesh::Parallel,
     plan::{Member, Shard, WorkerRef},
     planner::{
-        absence, cover, exclusion, handover, health::is_suspect, layout, view::View, worker_errors,
-        writers,
+        cover, holdings,
+        layout::{self, mesh},
+        progress::is_training,
+        ranks::{is_leaving, is_suspect, workers_of_plan},
+        view::View,
+        worker_errors,
     },
-    report::{WorkerReport, WorkerState},
-    state::{Standing, suspicion::among},
+    state::suspicion::among,
     unstable::JobState,
 };
-
-/// The best mesh of at most `ranks` ranks, if they can form one.
-pub(super) fn mesh(state: &JobState, ranks: u32) -> Option<Mesh> {
-    state.spec.parallel.fit(state.spec.sharding, ranks, state.micro_batches)
-}
-
-/// The ranks of the best mesh, in rank order: at most `max_nodes` nodes and no
-/// more ranks than the mesh has places, those that hold the training state first,
-/// different parts of it before the same; the rest stands by. Leaving nodes are not in it, except when nobody who stays has
-/// the state: then they hand it over before they go.
-pub(super) fn wanted(state: &JobState, view: &View) -> Vec<Member> {
-    exclusion::fastest(state, view).ranks(state, view).to_vec()
-}
-
-/// The ranks that save the state, leaving ones included: the current mesh if it is intact, so
-/// that no shard has to move.
-pub(super) fn savers(state: &JobState, view: &View) -> Vec<Member> {
-    writers::savers(state, view, holders(state, view))
-}
-
-/// The same, although some of them may be unable to write.
-fn holders(state: &JobState, view: &View) -> Vec<Member> {
-    // Going back to a mesh without a writer would undo the handover that makes a save possible.
-    if let Some(members) = outgoing(state, view)
-        && writers::has_writer(state, &members)
-    {
-        return members;
-    }
-    let able: BTreeSet<Member> = exclusion::able(state, view).workers.into_iter().collect();
-    let current = state.plan.as_ref().map_or(&[][..], |plan| &plan.members);
-    let is_intact = !current.is_empty() && current.iter().all(|member| able.contains(member));
-    if !is_intact || !absence::returned(state, view).is_empty() {
-        return best(state, view, ready(state, view), true);
-    }
-    // STOP-3: a mesh that is still shrinking would only delay its save, and then have fewer links.
-    let mut holders = ready(state, view);
-    holders.retain(|member| current.contains(member) || was_just_dropped(state, view, member));
-    if holders.len() > current.len() { best(state, view, holders, true) } else { current.to_vec() }
-}
-
-/// Whether a leaver still holds the step that a training mesh is resharding without it.
-fn was_just_dropped(state: &JobState, view: &View, member: &Member) -> bool {
-    let answer = view.worker(state, &member.worker).and_then(|report| report.sealed.as_ref());
-    let step = answer.and_then(|answer| answer.position.step());
-    is_leaving(state, &member.worker.node)
-        && step.is_some_and(|step| step.next() >= state.committed)
-        && !state.sealed_to_save
-        && handover::is_transferring(state, view)
-}
-
-/// The mesh that an unsealed plan is about to replace, if it is intact. It still holds the shards.
-pub(super) fn outgoing(state: &JobState, view: &View) -> Option<Vec<Member>> {
-    state.plan.as_ref().filter(|plan| !plan.members.is_empty() && !plan.breaks_mesh())?;
-    if state.is_sealed() || state.sealed_members.is_empty() {
-        return None;
-    }
-    let able = exclusion::able(state, view).workers;
-    let able: BTreeMap<_, _> = able.iter().map(|member| (&member.worker, member)).collect();
-    state.sealed_members.iter().map(|worker| able.get(worker).copied().cloned()).collect()
-}
 
 pub(super) fn best(
     state: &JobState,
@@ -93,7 +33,7 @@ pub(super) fn best(
     let training: BTreeSet<&WorkerRef> = workers_of_plan(state).collect();
     let sealed: BTreeSet<&WorkerRef> = state.sealed_members.iter().collect();
     let holds = |member: &Member| match view.worker(state, &member.worker) {
-        Some(report) => has_state(report),
+        Some(_) => holdings::of(state, view, &member.worker).has_state(),
         None => sealed.contains(&member.worker),
     };
     let held_state = among(state.holders());
@@ -172,9 +112,8 @@ fn different_parts_first(state: &JobState, view: &View, members: &mut Vec<Member
     let mut copy = |member: &Member| -> usize {
         let shard = match trained {
             true => places.get(&member.worker).map(|rank| mesh.shard(*rank)),
-            false => view
-                .worker(state, &member.worker)
-                .and_then(|report| report.sealed.as_ref())
+            false => holdings::of(state, view, &member.worker)
+                .answer
                 .filter(|sealed| sealed.position.step().is_some())
                 .map(|sealed| sealed.shard),
         };
@@ -187,106 +126,4 @@ fn different_parts_first(state: &JobState, view: &View, members: &mut Vec<Member
         members.drain(..).map(|member| (copy(&member), member)).collect();
     keyed.sort_by_key(|(copy, _)| *copy);
     members.extend(keyed.into_iter().map(|(_, member)| member));
-}
-
-/// Whether the newest generation has committed a step, or has nothing left to
-/// compute.
-pub(crate) fn is_training(state: &JobState, view: &View) -> bool {
-    let generation = state.generation();
-    state.plan.as_ref().is_some_and(|plan| {
-        plan.members.iter().any(|member| {
-            view.worker(state, &member.worker).is_some_and(|report| {
-                report.progress.is_some_and(|progress| progress.generation == generation)
-            })
-        })
-    })
-}
-
-/// Whether these ranks may train. Standbys count towards `min_nodes`, except for the first mesh of a
-/// job that takes its global batch from that mesh.
-pub(super) fn can_train(state: &JobState, view: &View, ranks: &[Member]) -> bool {
-    let with_standbys = || {
-        let training: BTreeSet<&NodeId> = ranks.iter().map(|member| &member.worker.node).collect();
-        let counts = |name: &NodeId| training.contains(name) || !is_leaving(state, name);
-        let ready = ready(state, view);
-        let nodes = exclusion::by_node(state, &ready).filter(|(name, ..)| counts(name));
-        state.is_enough(nodes.map(|(_, node, workers)| (node, workers)))
-    };
-    distinct_nodes(ranks) >= state.spec.min_nodes.max(1) as usize
-        || (!ranks.is_empty() && state.micro_batches.is_some() && with_standbys())
-}
-
-/// How many nodes the members are on.
-pub(super) fn distinct_nodes(members: &[Member]) -> usize {
-    let mut names: Vec<&NodeId> = members.iter().map(|member| &member.worker.node).collect();
-    names.dedup();
-    names.len()
-}
-
-pub(super) fn is_leaving(state: &JobState, name: &NodeId) -> bool {
-    state.nodes.get(name).is_some_and(|node| node.standing == Standing::Leaving)
-        || state.stays_out(name)
-}
-
-/// Whether a stopping job has something to save and somebody to save it. That takes
-/// fewer nodes than training does: below `min_nodes` what is left saves too.
-pub(super) fn can_save(state: &JobState, view: &View) -> bool {
-    let ready = ready(state, view);
-    state.spec.checkpoints
-        && (state.has_trained() || !state.chain.is_empty())
-        && mesh(state, ready.len() as u32).is_some()
-        && ready.iter().any(|member| view.worker(state, &member.worker).is_some_and(has_state))
-}
-
-/// Whether a worker has training state, as far as it says.
-fn has_state(report: &WorkerReport) -> bool {
-    let answer = report.sealed.as_ref().and_then(|sealed| sealed.position.step());
-    report.progress.is_some() || report.resumed.is_some() || answer.is_some()
-}
-
-/// Workers that can train now.
-pub(super) fn ready(state: &JobState, view: &View) -> Vec<Member> {
-    exclusion::eligible(state, view).workers
-}
-
-/// The ready workers of all live nodes, before any exclusion.
-pub(super) fn ready_workers(state: &JobState, view: &View) -> Vec<Member> {
-    let planned = LazyCell::new(|| {
-        let mut planned: BTreeMap<&NodeId, Vec<&Member>> = BTreeMap::new();
-        for member in state.plan.iter().flat_map(|plan| &plan.members) {
-            planned.entry(&member.worker.node).or_default().push(member);
-        }
-        planned
-    });
-    let mut ready: Vec<Member> = Vec::new();
-    for (name, node, heard) in view.live(state) {
-        let Some(heard) = heard else {
-            // A leader that has just begun has not heard everybody yet: who trains
-            // stays until it is suspected.
-            let known = planned.get(name).into_iter().flatten().copied();
-            ready.extend(known.filter(|member| state.is_current(&member.worker)).cloned());
-            continue;
-        };
-        for worker in heard.workers() {
-            if let (WorkerState::Ready, Some(address)) = (&worker.state, worker.address) {
-                let worker_ref = WorkerRef {
-                    node: name.clone(),
-                    incarnation: node.incarnation,
-                    worker: worker.worker,
-                };
-                ready.push(Member {
-                    worker: worker_ref,
-                    slot: worker.slot,
-                    pid: worker.pid,
-                    address,
-                });
-            }
-        }
-    }
-    ready
-}
-
-/// The ranks of the newest plan.
-pub(super) fn workers_of_plan(state: &JobState) -> impl Iterator<Item = &WorkerRef> {
-    state.plan.iter().flat_map(|plan| &plan.members).map(|member| &member.worker)
 }

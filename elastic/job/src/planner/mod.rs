@@ -2,7 +2,7 @@
 //! what it has heard. Level-triggered: the same inputs give the same commands
 //! until the state reflects them, so a new leader needs no memory of the old.
 //!
-//! [`decide`] asks in this order, each question with the answers so far taken as
+//! `next_decision` asks in this order, each question with the answers so far taken as
 //! facts: who is gone and who has come (`membership`), who does not fit
 //! (`agreement`), who cannot write (`writers`), may the group be formed again (`reforming`), whose fault is
 //! a worker's error (`worker_errors`), is the job over (`ending`), does a new
@@ -10,6 +10,22 @@
 //! best `mesh` of those that no `exclusion` keeps out), where does a begun one
 //! go on from (`sealing`), is a checkpoint
 //! complete or superfluous (`checkpoints`).
+//!
+//! The files form a stack. Each uses only those that come after it in this table:
+//!
+//! | Layer | Files |
+//! |---|---|
+//! | The plan | `planning`, `cause`, `next_mesh` |
+//! | The other questions | `adoption`, `agreement`, `health`, `hosts`, `membership`, `reforming`, `ending`, `sealing`, `standbys` |
+//! | Where the state goes | `evacuation`, `handover`, `idle`, `savers`, `memory`, `absence` |
+//! | Who may train | `exclusion`, `writers`, `pool`, `mesh`, `worker_errors`, `broken_links` |
+//! | What a mesh costs | `growth`, `step_time`, `layout` |
+//! | Who holds what | `cover`, `donors`, `holdings`, `uploads`, `checkpoints` |
+//! | What is known | `progress`, `ranks`, `view`, `pricing` |
+//!
+//! To follow the loss of a node, read `membership::deaths`, which evicts it, and `planning::decide`.
+//! That asks `next_mesh` for the ranks, and `cause` whether to plan them now. `sealing::decide` then
+//! chooses the step from their answers. `ranks` explains the words, such as *leaver* and *heir*.
 //!
 //! Absent on purpose: memory. A decision that needs to know how long something
 //! has been so finds that in [`View`], which the leader's shell keeps up.
@@ -29,21 +45,28 @@ mod broken_links;
 mod cause;
 mod checkpoints;
 mod cover;
+mod donors;
 mod ending;
 mod evacuation;
 mod exclusion;
 mod growth;
 mod handover;
 mod health;
+mod holdings;
 mod hosts;
 mod idle;
-pub(crate) mod layout;
+mod layout;
 mod membership;
 mod memory;
 mod mesh;
+mod next_mesh;
 mod planning;
+mod pool;
 pub(crate) mod pricing;
+mod progress;
+mod ranks;
 mod reforming;
+mod savers;
 mod sealing;
 pub(crate) mod standbys;
 mod step_time;
@@ -56,9 +79,9 @@ mod writers;
 
 pub use crate::compat::planner::{Decision, DecisionExt, Heard, View, decide};
 pub(crate) use checkpoints::unloadable;
-pub(crate) use handover::is_complete;
+pub(crate) use holdings::is_complete;
 pub(crate) use job_types::first_of;
-pub(crate) use mesh::is_training;
+pub(crate) use progress::is_training;
 
 /// Durations that decisions depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,58 +3,24 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    Step,
     failure::FailureKind,
     mesh::Mesh,
     plan::{Member, Plan, Purpose, WorkerRef},
     planner::{
         Limits, absence,
         agreement::{self, Canary},
-        cause::{Because, Cause, cause, node_names},
-        cover,
-        evacuation::{self, Move},
-        exclusion::{self, Exclusion},
-        handover, idle, layout, memory,
-        mesh::{can_save, can_train, distinct_nodes, is_leaving, ready},
+        cause::{Because, Cause, cause},
+        cover, layout, memory,
+        next_mesh::{NextMesh, next_mesh},
+        pool::ready,
+        progress::{self, reached},
+        ranks::{distinct_nodes, is_leaving, node_names},
         view::View,
-        writers,
     },
     report::WorkerState,
     shares::Shares,
-    state::Phase,
     unstable::{Command, Decision, JobState, NewPlan, PlanCause},
 };
-
-/// What a new generation would be, if one began now.
-pub(super) struct NextMesh {
-    pub(super) purpose: Purpose,
-    pub(super) ranks: Vec<Member>,
-    /// Whether the ranks are enough for the purpose.
-    pub(super) enough: bool,
-    /// The nodes that are kept out of a mesh that trains.
-    pub(super) exclusions: Vec<Exclusion>,
-    /// It only copies the shards of non-writers to the other ranks, which then save (STORE-2).
-    pub(super) precedes_save: bool,
-    /// What it does for the state of leaving nodes (STOP-3).
-    pub(super) evacuation: Option<Move>,
-}
-
-impl NextMesh {
-    fn new(purpose: Purpose, ranks: Vec<Member>, enough: bool) -> Self {
-        Self {
-            purpose,
-            ranks,
-            enough,
-            exclusions: Vec::new(),
-            precedes_save: false,
-            evacuation: None,
-        }
-    }
-
-    pub(super) fn can_train(&self) -> bool {
-        self.purpose == Purpose::Train && self.enough && !self.precedes_save
-    }
-}
 
 pub(super) fn decide(
     state: &JobState,
@@ -104,7 +70,7 @@ fn begin(
 ) -> Decision {
     let mut decision = Decision::default();
     if (next.enough && cover::is_uninformed(state, view, &next.ranks))
-        || handover::is_uninformed(state, view)
+        || progress::awaits_heartbeats(state, view)
     {
         return decision;
     }
@@ -136,7 +102,10 @@ fn new_plan(
     because: Because,
     entropy: [u8; 32],
 ) -> NewPlan {
-    let mesh = layout::planned(state, view, &members, purpose == Purpose::SaveAndStop);
+    let only_saves = purpose == Purpose::SaveAndStop;
+    let old = memory::old_mesh(state, view).filter(|(ranks, _)| only_saves && *ranks == members);
+    let mesh =
+        old.map(|(_, mesh)| mesh).or_else(|| layout::planned(state, view, &members, only_saves));
     let shares = mesh.map(|mesh| {
         let micro_batches = state.micro_batches;
         let micro_batches = micro_batches.unwrap_or(state.spec.parallel.micro_batches(mesh));
@@ -167,49 +136,6 @@ fn new_plan(
     let shards = if is_auto { mesh.map(|mesh| mesh.shards) } else { None };
     let cause = because.kind.or(state.lost_machine(&plan).map(|_| PlanCause::LostMachine));
     NewPlan { plan, shards, cause, is_excused }
-}
-
-fn next_mesh(state: &JobState, view: &View, limits: &Limits) -> NextMesh {
-    if let Some((action, ranks)) = evacuation::next_move(state, view, limits) {
-        let enough = !ranks.is_empty();
-        let trains = action == Move::KeepOldShards
-            && can_train(state, view, &ranks)
-            && (state.non_writers().is_empty() || writers::has_memory(state, view, &ranks));
-        let purpose = if trains { Purpose::Train } else { Purpose::SaveAndStop };
-        return NextMesh { evacuation: Some(action), ..NextMesh::new(purpose, ranks, enough) };
-    }
-    let save = |ranks: Vec<Member>, enough| {
-        let precedes_save = enough && writers::hand_over_first(state, view, &ranks);
-        let purpose = if precedes_save { Purpose::Train } else { Purpose::SaveAndStop };
-        NextMesh { precedes_save, ..NextMesh::new(purpose, ranks, enough) }
-    };
-    if state.phase == Phase::Stopping {
-        let savers = evacuation::savers(state, view);
-        let enough =
-            can_train(state, view, &savers) || (!savers.is_empty() && can_save(state, view));
-        return save(savers, enough);
-    }
-    let pool = exclusion::fastest(state, view);
-    let mut ranks = pool.ranks(state, view).to_vec();
-    let mut enough = can_train(state, view, &ranks);
-    if (enough || !state.spec.checkpoints)
-        && let Some(givers) = handover::givers(state, view, &ranks)
-    {
-        enough |= can_train(state, view, &givers);
-        ranks = givers;
-    } else if handover::must_save(state, view, if enough { &ranks } else { &[] })
-        || memory::must_save(state, view)
-        || (enough && writers::must_save(state, view, &ranks))
-        || (!enough && idle::must_save(state, view, limits))
-        || (!enough && writers::is_intact_handover(state, view))
-    {
-        let old_ranks = memory::old_mesh(state, view).map(|(ranks, _)| ranks);
-        let savers = old_ranks.unwrap_or_else(|| evacuation::savers(state, view));
-        if !savers.is_empty() {
-            return save(savers, true);
-        }
-    }
-    NextMesh { exclusions: pool.exclusions, ..NextMesh::new(Purpose::Train, ranks, enough) }
 }
 
 /// How the ranks of a plan are arranged, as far as that was asked for, and who is left over.
@@ -265,19 +191,4 @@ fn missing(state: &JobState, view: &View, nodes: usize) -> String {
         );
     }
     format!("waiting for nodes: {there} of at least {min_nodes} are ready")
-}
-
-/// The newest step that is known to be applied in the newest generation. When
-/// all that trained is gone, the nodes' records tell; while somebody lives they
-/// do not: the job may have gone back behind them and know so.
-pub(super) fn reached(state: &JobState, view: &View) -> Step {
-    let trained = &state.sealed_members;
-    if trained.iter().all(|member| view.worker(state, member).is_none()) {
-        let recorded = view.heard.values().map(|heard| heard.report().recorded);
-        return recorded.max().unwrap_or_default();
-    }
-    let members = state.plan.iter().flat_map(|plan| &plan.members);
-    let progress = members.filter_map(|member| view.worker(state, &member.worker)?.progress);
-    let steps = progress.filter(|progress| progress.generation == state.generation());
-    steps.map(|progress| progress.step).max().unwrap_or_default()
 }

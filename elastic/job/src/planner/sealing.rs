@@ -1,16 +1,19 @@
 //! Where a generation goes on from (GN-3, GN-4, HEAL-1).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crate::{
     Step,
     deadlines::PlannerDeadline,
     failure::FailureKind,
-    plan::{Member, Plan, Purpose, Restore, Seal, Shard, Source, Stop, WorkerRef},
-    planner::{Effect, Limits, absence, view::View},
-    report::{Position, ResumeTiming, Sealed, WorkerReport, WorkerState},
-    spec::SELF_MANAGED,
-    state::suspicion::among,
+    plan::{Member, Plan, Purpose, Restore, Seal, Stop, WorkerRef},
+    planner::{
+        Effect, Limits, absence,
+        donors::{donors, lose_no_step, newest_live},
+        holdings,
+        view::View,
+    },
+    report::{ResumeTiming, Sealed, WorkerReport, WorkerState},
     unstable::{Command, Decision, JobState},
 };
 
@@ -24,11 +27,7 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Decision
     }
     let mut answers = Vec::with_capacity(plan.members.len());
     for member in &plan.members {
-        let answer = view
-            .worker(state, &member.worker)
-            .and_then(|report| report.sealed.as_ref())
-            .filter(|sealed| sealed.generation == plan.generation);
-        match answer {
+        match holdings::of(state, view, &member.worker).answer_to(plan.generation) {
             Some(answer) => answers.push(answer),
             None => decision.commands.extend(evict_if_overdue(view, limits, plan, member)),
         }
@@ -44,7 +43,7 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Decision
         return decision;
     }
     if view.corruption(state).is_none()
-        && hold_newest(state, view, &plan.members) == Some(false)
+        && lose_no_step(state, view, &plan.members) == Some(false)
         && let Some(line) = absence::forbids_rollback(state, view, limits)
     {
         decision.waiting = Some(line);
@@ -106,12 +105,12 @@ fn proof_of_end(state: &JobState, view: &View, limits: &Limits, plan: &Plan) -> 
     }
     // Live nodes renew their leases, also while they leave or stand by.
     let running = |member: &&WorkerRef| {
-        view.worker(state, member).filter(|worker| worker.state == WorkerState::Ready)
+        view.worker(state, member).is_some_and(|worker| worker.state == WorkerState::Ready)
     };
-    if !before.is_empty() && before.iter().all(|member| running(member).is_some()) {
-        let mut answers = before.iter().filter_map(|member| running(member)?.sealed.as_ref());
-        return answers
-            .any(|sealed| sealed.generation == plan.generation)
+    if !before.is_empty() && before.iter().all(running) {
+        return before
+            .iter()
+            .any(|member| holdings::of(state, view, member).answer_to(plan.generation).is_some())
             .then(|| format!("a member of generation {} stopped", last.generation));
     }
     let mut since = view.leader_since.max(view.evicted_at);
@@ -182,139 +181,6 @@ fn restore(state: &JobState, view: &View, plan: &Plan, answers: &[&Sealed]) -> C
             },
         ),
     }
-}
-
-/// Whether a seal for these members would lose no step. `None` until all have answered
-/// the newest plan.
-pub(super) fn hold_newest(state: &JobState, view: &View, members: &[Member]) -> Option<bool> {
-    let answer = |member: &Member| {
-        let answer = view.worker(state, &member.worker)?.sealed.as_ref();
-        answer.filter(|answer| answer.generation == state.generation())
-    };
-    let answers: Vec<&Sealed> = members.iter().map(answer).collect::<Option<_>>()?;
-    let Some(link) = state.chain.last() else { return Some(true) };
-    let donors = donors(state, view, members, &answers);
-    // Each step needs all ranks, so any rank shows how far its generation got. A save makes none.
-    let held_state = among(&state.sealed_members);
-    let has_witness =
-        state.sealed_to_save || members.iter().any(|member| held_state(&member.worker));
-    let steps = donors.iter().filter_map(|donor| donor.answer.position.step());
-    let newest = steps.fold(link.restore, Step::max);
-    let live = newest_live(state, &donors, answers.len());
-    // A new worker may have the name of one from the previous era, but then it has no state.
-    let knows_last_step = || {
-        let ranks = BTreeSet::from_iter(&state.sealed_members);
-        let mut answers = members.iter().zip(&answers);
-        answers.any(|(member, answer)| match answer.lineage {
-            Some(_) => held_state(&member.worker),
-            None => ranks.contains(&member.worker),
-        })
-    };
-    let is_in_memory = has_witness && live.is_some_and(|(restore, _)| restore.step() >= newest);
-    // No rank gets a state from a checkpoint that is damaged.
-    let has_failed_to_load = state.distrusted == Some(link.restore) && donors.is_empty();
-    Some(
-        is_in_memory
-            || ((newest <= state.saved_step() || has_failed_to_load)
-                && state.spec.total_steps != SELF_MANAGED
-                && knows_last_step()),
-    )
-}
-
-/// The newest complete state that these workers of a job without a mesh hold.
-pub(super) fn step_in_memory(state: &JobState, view: &View, members: &[Member]) -> Option<Step> {
-    let answer = |of: &Member| Some((of.clone(), view.worker(state, &of.worker)?.sealed.as_ref()?));
-    let (members, answers): (Vec<_>, Vec<_>) = members.iter().filter_map(answer).unzip();
-    let donors = donors(state, view, &members, &answers);
-    newest_live(state, &donors, answers.len()).map(|(restore, _)| restore.step())
-}
-
-fn donors<'a>(
-    state: &JobState,
-    view: &'a View,
-    members: &[Member],
-    answers: &[&'a Sealed],
-) -> Vec<Donor<'a>> {
-    let donor = |((rank, answer), member): ((u32, &&'a Sealed), &Member)| {
-        Donor::new(state, rank, answer, view.shards(state, &member.worker))
-    };
-    (0..).zip(answers).zip(members).filter_map(donor).collect()
-}
-
-/// The newest complete state in memory, unless a checkpoint is newer.
-fn newest_live(state: &JobState, donors: &[Donor], ranks: usize) -> Option<(Restore, String)> {
-    let checkpoint = state.checkpoints.keys().next_back().copied();
-    let steps: BTreeSet<Step> =
-        donors.iter().filter_map(|donor| donor.answer.position.step()).collect();
-    let mut steps = steps.into_iter().rev().filter(|step| checkpoint <= Some(*step));
-    steps.find_map(|step| live(donors, ranks, step))
-}
-
-/// A rank whose state is on the official history (HEAL-1).
-struct Donor<'a> {
-    rank: u32,
-    answer: &'a Sealed,
-    /// The shards that it holds at the same position (PEER-1).
-    shards: &'a [Shard],
-    /// The step that it is prepared for was committed by the generation that it
-    /// is prepared in: its gradient is the one that the verdict is about.
-    can_apply: bool,
-}
-
-impl<'a> Donor<'a> {
-    fn new(state: &JobState, rank: u32, answer: &'a Sealed, shards: &'a [Shard]) -> Option<Self> {
-        let step = answer.position.step()?;
-        let (era, generation) = answer.lineage?;
-        let official = |step| state.is_official(era, generation, step);
-        official(step).then(|| Self { rank, answer, shards, can_apply: official(step.next()) })
-    }
-
-    /// Whether the rank has the state of `step`, or has it after applying with
-    /// the verdict.
-    fn holds(&self, step: Step, verdict: Option<&Vec<u8>>) -> bool {
-        match self.answer.position {
-            Position::Open(at) => at == step,
-            Position::Prepared(at) => {
-                at == step || (at.next() == step && self.can_apply && verdict.is_some())
-            }
-            Position::Fresh => false,
-        }
-    }
-}
-
-fn live(donors: &[Donor], ranks: usize, step: Step) -> Option<(Restore, String)> {
-    let applied = |donor: &&Donor| donor.answer.position.step() == Some(step);
-    let verdict = donors.iter().filter(applied).find_map(|donor| donor.answer.verdict.clone());
-    let holders: Vec<&Donor> =
-        donors.iter().filter(|donor| donor.holds(step, verdict.as_ref())).collect();
-    // Ranks may have been cut off while the state was moving from one layout to
-    // another: either will do.
-    let mut first: BTreeMap<Shard, u32> = BTreeMap::new();
-    for donor in &holders {
-        first.entry(donor.answer.shard).or_insert(donor.rank);
-    }
-    let owned: BTreeSet<Shard> = first.keys().copied().collect();
-    for donor in &holders {
-        for shard in donor.shards {
-            first.entry(*shard).or_insert(donor.rank);
-        }
-    }
-    let layouts: BTreeSet<(u32, u32)> = first.keys().map(|shard| shard.layout()).collect();
-    let sources = layouts.into_iter().find_map(|(of, stages)| {
-        let source = |index| {
-            let shard = Shard { index, of, stages };
-            Some(Source { rank: *first.get(&shard)?, shard })
-        };
-        (0..of).map(source).collect::<Option<Vec<Source>>>()
-    })?;
-    let holding: BTreeSet<u32> = holders.iter().map(|donor| donor.rank).collect();
-    let receivers: Vec<u32> = (0..ranks as u32).filter(|rank| !holding.contains(rank)).collect();
-    let mut why = format!("{} of {ranks} ranks hold step {step}", holders.len());
-    let copied = sources.iter().filter(|source| !owned.contains(&source.shard)).count();
-    if copied > 0 {
-        why += &format!(", {copied} of {} shards as peer copies", sources.len());
-    }
-    Some((Restore::Live { step, sources, receivers, verdict }, why))
 }
 
 /// The first step after a seal is committed once any rank applied it.

@@ -1,12 +1,13 @@
-//! Explains for `elastic status` why each active node without a rank stands by.
+//! Explains for `elastic status` and the console why each active node without a rank stands by.
 
 use std::collections::BTreeSet;
 
 use crate::{
     NodeId,
     planner::{
-        exclusion::{self, Pool},
-        growth, mesh,
+        exclusion, growth, layout,
+        pool::{self, Pool},
+        ranks::{is_leaving, workers_of_plan},
         view::View,
     },
     state::Standing,
@@ -15,7 +16,7 @@ use crate::{
 
 /// The list is empty while the job has no mesh: the status then says what the job waits for.
 pub(crate) fn standbys(state: &JobState, view: &View) -> Vec<Standby> {
-    let training: BTreeSet<&NodeId> = mesh::workers_of_plan(state).map(|rank| &rank.node).collect();
+    let training: BTreeSet<&NodeId> = workers_of_plan(state).map(|rank| &rank.node).collect();
     if training.is_empty() || !state.is_going() {
         return Vec::new();
     }
@@ -45,10 +46,9 @@ fn surplus(state: &JobState, view: &View, pool: &Pool, nodes: usize) -> (&'stati
     if nodes >= max_nodes as usize {
         return ("max_nodes", format!("is a spare beyond --max-nodes {max_nodes}"));
     }
-    let ranks = mesh::workers_of_plan(state).count();
-    let staying =
-        pool.workers.iter().filter(|member| !mesh::is_leaving(state, &member.worker.node));
-    let largest = mesh::mesh(state, staying.count() as u32).map_or(0, |mesh| mesh.ranks());
+    let ranks = workers_of_plan(state).count();
+    let staying = pool.workers.iter().filter(|member| !is_leaving(state, &member.worker.node));
+    let largest = layout::mesh(state, staying.count() as u32).map_or(0, |mesh| mesh.ranks());
     if largest as usize <= ranks {
         let reason =
             "has no place in the mesh that the global batch and the parallel degrees allow";
@@ -61,4 +61,32 @@ fn surplus(state: &JobState, view: &View, pool: &Pool, nodes: usize) -> (&'stati
     } else {
         ("waiting", "joins once that saves more time than the pause costs".into())
     }
+}
+
+/// For the console, once the current mesh is measured: why ranks stand by, and which keys
+/// would make it much faster.
+pub(crate) fn notes(
+    state: &JobState,
+    view: &View,
+    with_hints: bool,
+) -> Option<(Option<String>, Vec<String>)> {
+    let is_measured = view.pricing.step_seconds(state.generation()).is_some();
+    let (costs, given) = view.pricing.calibrated().filter(|_| is_measured)?;
+    let mesh = state.mesh();
+    let per_node = costs.machine.ranks;
+    let most =
+        (pool::ready(state, view).len() as u32).min(state.spec.max_nodes.saturating_mul(per_node));
+    let all = layout::of(state, view, most as usize)?;
+    let [step, larger] = [mesh, all].map(|mesh| costs.price(mesh).seconds(given.speeds));
+    let stands_by = larger > step && exclusion::wanted(state, view).len() < all.ranks() as usize;
+    let standby = (stands_by && mesh.ranks() < all.ranks()).then(|| {
+        format!(
+            "{} of {} ranks train, and the rest stand by: with all, a step would take an estimated \
+             {larger:.2} s instead of {step:.2} s",
+            mesh.ranks(),
+            all.ranks(),
+        )
+    });
+    let least = state.spec.min_nodes.max(2).saturating_mul(per_node);
+    Some((standby, if with_hints { costs.hints(mesh, least..=most, given) } else { Vec::new() }))
 }

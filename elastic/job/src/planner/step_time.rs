@@ -4,7 +4,7 @@ use crate::{
     NodeId,
     mesh::Mesh,
     plan::Member,
-    planner::{layout, mesh::distinct_nodes, view::View},
+    planner::{layout, ranks::distinct_nodes, view::View},
     stragglers::{NORMAL, Workload},
     unstable::{
         JobState,

@@ -1,11 +1,12 @@
 //! Which saves can still commit. Their warned nodes stay (STOP-5), and all other writes are
-//! cancelled (SAVE-1).
+//! cancelled (SAVE-1). Also, how the save stands for which a generation was planned.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    Generation, NodeId,
-    planner::{mesh::workers_of_plan, view::View},
+    Generation, NodeId, Step,
+    plan::{Plan, Purpose},
+    planner::{checkpoints, ranks::workers_of_plan, view::View},
     report::WorkerState,
     unstable::{JobState, SaveKey},
 };
@@ -96,4 +97,29 @@ impl<'a> Saves<'a> {
             || self.parts.get(save).is_some_and(|parts| parts.nodes.len() == parts.ranks as usize);
         may_complete && era == state.era && state.is_official(era, generation, step)
     }
+}
+
+/// The progress of the save that a generation was planned for.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Save<'a> {
+    Pending,
+    /// Committed, or there is nothing to save.
+    Done,
+    Failed(Step, &'a str),
+}
+
+/// The progress of the newest plan's save. `None` if the plan is to train, or is empty.
+pub(super) fn planned_save<'a>(state: &JobState, view: &'a View) -> Option<Save<'a>> {
+    let saves = |plan: &&Plan| plan.purpose == Purpose::SaveAndStop && !plan.members.is_empty();
+    let plan = state.plan.as_ref().filter(saves)?;
+    let Some(seal) = &state.seal else { return Some(Save::Pending) };
+    let step = seal.restore.step();
+    if !state.spec.checkpoints || step == Step(0) || state.checkpoints.contains_key(&step) {
+        return Some(Save::Done);
+    }
+    let mut failures = checkpoints::failed(view).into_iter();
+    let unwritten = failures.find(|failed| failed.generation == plan.generation);
+    let unusable = view.verified.get(&step).and_then(|found| found.as_ref().err());
+    let why = unwritten.map(|failed| &failed.why).or(unusable);
+    Some(why.map_or(Save::Pending, |why| Save::Failed(step, why)))
 }

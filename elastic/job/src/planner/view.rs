@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use super::{absence::Absences, pricing::Pricing};
+use super::pricing::Pricing;
 use crate::{
     Era, Generation, NodeId, Step, Token,
     access::Probes,
@@ -13,7 +13,7 @@ use crate::{
     health::Health,
     integrity::Corruption,
     leader::Moment,
-    plan::{Shard, Timestamp, WorkerRef},
+    plan::{Timestamp, WorkerRef},
     report::{NodeReport, WorkerReport, WorkerState},
     trust::Trust,
     unstable::{Heartbeat, JobSettings, JobState, Node, links::Diagnosis},
@@ -97,6 +97,26 @@ pub(crate) struct Heard {
     pub(crate) probes: Option<Probes>,
 }
 
+/// What the leader tracks about absent workers. It is not replicated.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Absences {
+    /// Nodes that an operator has declared dead.
+    pub(crate) declared: BTreeSet<NodeId>,
+    /// How long each rank has been absent while this leader was running.
+    pub(crate) durations: BTreeMap<WorkerRef, Duration>,
+    pub(crate) waited: Waited,
+    /// How long the latest start of a node's workers took, or zero if this leader has seen none.
+    pub(crate) start_time: Duration,
+}
+
+/// How long the mesh has lacked a member since its latest step. All waits in a step share one
+/// limit, so a worker that keeps pausing cannot hold the job up for ever.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Waited {
+    pub(super) since: (Generation, Step),
+    pub(super) time: Duration,
+}
+
 impl View {
     pub(crate) fn new(me: NodeId, settings: JobSettings, Moment { now, clock }: Moment) -> Self {
         Self {
@@ -145,9 +165,12 @@ impl View {
 
     /// A worker's report, if it is from the right incarnation: each one reuses worker IDs (ID-2).
     pub(crate) fn worker(&self, state: &JobState, worker: &WorkerRef) -> Option<&WorkerReport> {
+        self.node_of(state, worker)?.workers().iter().find(|report| report.worker == worker.worker)
+    }
+
+    fn node_of(&self, state: &JobState, worker: &WorkerRef) -> Option<&Heard> {
         let node = state.current(worker)?;
-        let heard = self.heard.get(&worker.node).filter(|heard| heard.is_from(node))?;
-        heard.workers().iter().find(|report| report.worker == worker.worker)
+        self.heard.get(&worker.node).filter(|heard| heard.is_from(node))
     }
 
     /// Every live node with the record of its newest process start. One pass over both maps,
@@ -188,15 +211,19 @@ impl View {
         self.heartbeat(&worker.node).is_some_and(|beat| beat.failures.contains(&crash))
     }
 
-    pub(super) fn health(&self, state: &JobState, worker: &WorkerRef) -> Option<&Health> {
-        let workers = &self.heartbeat(&worker.node)?.health;
-        let (_, health) = workers.iter().find(|(id, _)| *id == worker.worker)?;
-        self.worker(state, worker).map(|_| health)
+    pub(super) fn worker_and_health(
+        &self,
+        state: &JobState,
+        worker: &WorkerRef,
+    ) -> Option<(&WorkerReport, Option<&Health>)> {
+        let heard = self.node_of(state, worker)?;
+        let report = heard.workers().iter().find(|report| report.worker == worker.worker)?;
+        let health = heard.heartbeat.health.iter().find(|(id, _)| *id == worker.worker);
+        Some((report, health.map(|(_, health)| health)))
     }
 
-    /// The shards that a worker reports holding, peer copies included.
-    pub(super) fn shards(&self, state: &JobState, worker: &WorkerRef) -> &[Shard] {
-        self.health(state, worker).map_or(&[], |health| &health.shards)
+    pub(super) fn health(&self, state: &JobState, worker: &WorkerRef) -> Option<&Health> {
+        self.worker_and_health(state, worker)?.1
     }
 
     /// Whether any worker holds more than its own shard.

@@ -18,8 +18,8 @@ use crate::{
     },
     plan::{Member, WorkerRef},
     planner::{
-        Limits, absence, first_of,
-        mesh::workers_of_plan,
+        Limits, first_of,
+        ranks::{is_suspected, workers_of_plan},
         view::{Heard, View},
     },
     report::{WorkerReport, WorkerState},
@@ -242,7 +242,7 @@ fn crashes<'a>(state: &'a JobState, view: &'a View) -> Vec<NodeError<'a>> {
     let crash = |worker: &WorkerRef| {
         let report = view.worker(state, worker)?;
         let (WorkerState::Dying(why) | WorkerState::Lost(why)) = &report.state else { return None };
-        let has_crashed = view.has_crashed(worker) && !absence::is_suspected(state, view, worker);
+        let has_crashed = view.has_crashed(worker) && !is_suspected(state, view, worker);
         has_crashed
             .then(|| NodeError::new(state, worker.clone(), report, FailureKind::Crashed, why))
     };

@@ -1,5 +1,5 @@
-//! Gives ranks to *writers*: nodes that can write to the checkpoint folder (STORE-2). Nodes probe
-//! the folder, and `View::has_written_for` tells whether their probes have succeeded for so long.
+//! Gives ranks to writers (STORE-2). Nodes probe the checkpoint
+//! folder, and `View::has_written_for` tells whether their probes have succeeded for so long.
 //!
 //! A non-writer stands by. If only non-writers hold some shard, a generation with all of them first
 //! copies it to the others, as before a departure. Until that has worked, they keep their ranks: an
@@ -15,12 +15,10 @@ use crate::{
     mesh::Mesh,
     plan::{Member, Plan, Purpose},
     planner::{
-        Limits, ending, evacuation,
-        handover::{self, Save},
-        idle, layout,
-        mesh::{self, is_training},
-        planning::reached,
-        sealing,
+        Limits, donors, holdings, layout, pool,
+        progress::{has_settled, is_loading, is_training, last_step, reached},
+        ranks::{distinct_nodes, has_writer, is_leaving, members, non_writers, plan_has_writer},
+        uploads::{self, Save},
         view::View,
     },
     state::{Phase, suspicion::among},
@@ -34,20 +32,7 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
     if !state.spec.checkpoints {
         return Vec::new();
     }
-    // Each return costs a mesh change, so a standby first has to work for a while.
-    let is_urgent = state.all_writers_leave() || state.phase == Phase::Stopping;
-    let ranks = state.plan.as_ref().map_or(&[][..], |plan| &plan.members);
-    let with_rank = non_writers(state, ranks);
-    let mut nodes = state.non_writers().clone();
-    nodes.retain(|name, _| {
-        let is_member = state.nodes.get(name).is_some_and(|node| node.is_live());
-        let probation = if is_urgent || with_rank.contains(&name) {
-            Duration::ZERO
-        } else {
-            access::patience(limits.step) / 2
-        };
-        (is_member || state.may_return(name)) && !view.has_written_for(name, probation)
-    });
+    let mut nodes = still_failing(state, view, limits);
     // Add the nodes whose probes have failed for the seal timeout, while another's succeeded.
     for (name, why) in view.failing_alone(limits.seal) {
         if state.nodes.get(name).is_some_and(|node| node.is_live()) {
@@ -61,31 +46,36 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
             nodes.entry(name.clone()).or_insert_with(|| why.to_owned());
         }
     }
+    // If no node can write, the folder is at fault, and no change of the mesh would help.
     if state.live_nodes().all(|(name, _)| nodes.contains_key(name)) {
         nodes = BTreeMap::new();
     }
     Vec::from_iter((nodes != *state.non_writers()).then_some(Command::SetNonWriters(nodes)))
 }
 
-pub(super) fn non_writers<'a>(state: &JobState, ranks: &'a [Member]) -> Vec<&'a NodeId> {
-    if state.non_writers().is_empty() {
-        return Vec::new();
-    }
-    let nodes = ranks.iter().map(|member| &member.worker.node);
-    let mut nodes = Vec::from_iter(nodes.filter(|name| !state.is_writer(name)));
-    nodes.dedup();
+/// The known non-writers that have neither gone for good nor recovered.
+fn still_failing(state: &JobState, view: &View, limits: &Limits) -> BTreeMap<NodeId, String> {
+    let is_urgent = state.all_writers_leave() || state.phase == Phase::Stopping;
+    let with_rank = non_writers(state, members(state));
+    let mut nodes = state.non_writers().clone();
+    nodes.retain(|name, _| {
+        let is_member = state.nodes.get(name).is_some_and(|node| node.is_live());
+        // Each return costs a mesh change, so a standby first has to work for a while.
+        let probation = if is_urgent || with_rank.contains(&name) {
+            Duration::ZERO
+        } else {
+            access::patience(limits.step) / 2
+        };
+        (is_member || state.may_return(name)) && !view.has_written_for(name, probation)
+    });
     nodes
 }
 
-pub(super) fn has_writer(state: &JobState, ranks: &[Member]) -> bool {
-    ranks.iter().any(|member| state.is_writer(&member.worker.node))
-}
-
 /// Whether these ranks can train in place of a mesh with non-writers.
-pub(super) fn can_train(state: &JobState, view: &View, ranks: &[Member]) -> bool {
-    mesh::can_train(state, view, ranks)
+pub(super) fn can_train_alone(state: &JobState, view: &View, ranks: &[Member]) -> bool {
+    pool::can_train(state, view, ranks)
         && has_memory(state, view, ranks)
-        && lose_nothing(state, view, ranks)
+        && hold_all_that_others_do(state, view, ranks)
 }
 
 /// The non-writer that trains beside the only node that can write, if the two would hold copies
@@ -93,7 +83,7 @@ pub(super) fn can_train(state: &JobState, view: &View, ranks: &[Member]) -> bool
 pub(super) fn partner(state: &JobState, view: &View, workers: &[Member]) -> Option<NodeId> {
     let (writers, others): (Vec<_>, Vec<_>) =
         workers.iter().cloned().partition(|member| state.is_writer(&member.worker.node));
-    if mesh::distinct_nodes(&writers) != 1
+    if distinct_nodes(&writers) != 1
         || state.plan.is_none()
         || (state.is_sealed() && is_loading(state, view))
         || only_saves(state, view)
@@ -101,70 +91,55 @@ pub(super) fn partner(state: &JobState, view: &View, workers: &[Member]) -> Opti
         return None;
     }
     let holds_state = among(state.holders());
-    let staying = others.iter().filter(|member| !mesh::is_leaving(state, &member.worker.node));
+    let staying = others.iter().filter(|member| !is_leaving(state, &member.worker.node));
     let name = &staying.min_by_key(|member| !holds_state(&member.worker))?.worker.node;
     let ranks = writers.len() + others.iter().filter(|member| member.worker.node == *name).count();
     let pair =
         layout::of(state, view, ranks).filter(|mesh| mesh.ranks() as usize > writers.len())?;
-    let has_copies = match view.pricing.known() {
-        // The state must survive the loss of one node.
-        Some((costs, _)) => costs.price(pair).tolerance.nodes > 0,
-        None => pair.copies() > 1 || view.has_copies(),
-    };
-    (has_copies && state.spec.max_nodes > 1 && has_memory(state, view, &writers))
-        .then(|| name.clone())
+    // The writer saves alone, so the whole state must fit on it.
+    let helps = survives_loss_of_node(view, pair)
+        && state.spec.max_nodes > 1
+        && has_memory(state, view, &writers);
+    helps.then(|| name.clone())
 }
 
-/// Whether the writers among `ranks` save without the others, or are doing so. A checkpoint is due
-/// once a writer has begun its shard of one.
-pub(super) fn must_save(state: &JobState, view: &View, ranks: &[Member]) -> bool {
+fn survives_loss_of_node(view: &View, mesh: Mesh) -> bool {
+    match view.pricing.known() {
+        Some((costs, _)) => costs.price(mesh).tolerance.nodes > 0,
+        None => mesh.copies() > 1 || view.has_copies(),
+    }
+}
+
+/// Whether `ranks` include non-writers, and so cannot complete a checkpoint that is due.
+pub(super) fn owe_checkpoint(state: &JobState, view: &View, ranks: &[Member]) -> bool {
     if non_writers(state, ranks).is_empty() {
         return false;
     }
-    let is_due = |member: &Member| {
-        let shards =
-            view.worker(state, &member.worker).into_iter().flat_map(|worker| &worker.saved);
-        let begun = view.heartbeat(&member.worker.node).into_iter().flat_map(|beat| &beat.uploads);
-        let saves = shards.map(|shard| (shard.step, shard.era, shard.generation));
-        saves.chain(begun.map(|(_, upload)| upload.save)).any(|(step, era, generation)| {
-            (era, generation) == (state.era, state.generation()) && step > state.saved_step()
-        })
-    };
-    let members = state.plan.as_ref().map_or(&[][..], |plan| &plan.members);
-    let is_wanted = match handover::save(state, view) {
+    let is_due = match uploads::planned_save(state, view) {
         Some(save) => save == Save::Pending,
-        None => members.iter().filter(|rank| state.is_writer(&rank.worker.node)).any(is_due),
+        None => members(state).iter().any(|member| has_begun_checkpoint(state, view, member)),
     };
-    let can_write = |member: &Member| {
-        let name = &member.worker.node;
-        state.is_writer(name) && view.has_written_for(name, Duration::ZERO)
-    };
-    is_wanted && !only_saves(state, view) && {
-        let savers = mesh::savers(state, view);
-        savers.iter().all(can_write) && has_memory(state, view, &savers)
-    }
+    // The last save has its own rules, which `cause` applies.
+    is_due && !only_saves(state, view)
 }
 
-/// The ranks that save in place of the `usual` ones: only writers, if they hold the state.
-pub(super) fn savers(state: &JobState, view: &View, usual: Vec<Member>) -> Vec<Member> {
-    if non_writers(state, &usual).is_empty() {
-        return usual;
-    }
-    let writers = all_writers(state, view);
-    if idle::has_room(state, view, &writers) && lose_nothing(state, view, &writers) {
-        return writers;
-    }
-    if has_writer(state, &usual) {
-        return usual;
-    }
-    let best_to_train = mesh::wanted(state, view);
-    if has_writer(state, &best_to_train) && lose_nothing(state, view, &best_to_train) {
-        return best_to_train;
-    }
-    // All writers stand by and leave. They take ranks, so that the others can hand over to them.
-    let ready = mesh::ready(state, view);
-    let nodes = writers.iter().map(|member| &member.worker.node).collect();
-    evacuation::with_newcomers(state, view, &usual, &ready, &nodes).unwrap_or(usual)
+/// Whether a writer has begun its shard of a new checkpoint in the newest generation.
+fn has_begun_checkpoint(state: &JobState, view: &View, member: &Member) -> bool {
+    let shards = view.worker(state, &member.worker).into_iter().flat_map(|worker| &worker.saved);
+    let begun = view.heartbeat(&member.worker.node).into_iter().flat_map(|beat| &beat.uploads);
+    let stored = shards.map(|shard| (shard.step, shard.era, shard.generation));
+    let mut saves = stored.chain(begun.map(|(_, upload)| upload.save));
+    state.is_writer(&member.worker.node)
+        && saves.any(|(step, era, generation)| {
+            (era, generation) == (state.era, state.generation()) && step > state.saved_step()
+        })
+}
+
+/// Whether the latest probes of all `savers` have succeeded, and they have room for the state.
+pub(super) fn can_save_alone(state: &JobState, view: &View, savers: &[Member]) -> bool {
+    let mut nodes = savers.iter().map(|member| &member.worker.node);
+    nodes.all(|name| state.is_writer(name) && view.has_written_for(name, Duration::ZERO))
+        && has_memory(state, view, savers)
 }
 
 /// Whether the `savers` must first copy the shards of non-writers among them, or are doing so.
@@ -172,7 +147,7 @@ pub(super) fn savers(state: &JobState, view: &View, usual: Vec<Member>) -> Vec<M
 pub(super) fn hand_over_first(state: &JobState, view: &View, savers: &[Member]) -> bool {
     let is_copying = || {
         let plan = state.plan.as_ref().filter(|plan| plan.purpose == Purpose::Train);
-        plan.is_some_and(|plan| !handover::has_settled(state, view, plan))
+        plan.is_some_and(|plan| !has_settled(state, view, plan))
     };
     !non_writers(state, savers).is_empty()
         && has_writer(state, savers)
@@ -182,18 +157,17 @@ pub(super) fn hand_over_first(state: &JobState, view: &View, savers: &[Member]) 
 
 /// Whether the non-writers' shards of the pending save have arrived all the same.
 pub(super) fn have_saved(state: &JobState, view: &View, plan: &Plan) -> bool {
-    let has_written = |member: &Member| {
-        let mut shards =
-            view.worker(state, &member.worker).into_iter().flat_map(|worker| &worker.saved);
-        shards.any(|shard| {
-            shard.step == state.committed && shard.ranks as usize == plan.members.len()
-        })
-    };
     // A node whose probes fail may have written into another folder.
     let is_only_slow = |member: &Member| view.has_written_for(&member.worker.node, Duration::ZERO);
     let mut failing = plan.members.iter().filter(|member| !state.is_writer(&member.worker.node));
     view.incomplete_save.is_none()
-        && failing.all(|member| is_only_slow(member) && has_written(member))
+        && failing.all(|member| is_only_slow(member) && has_saved_shard(state, view, plan, member))
+}
+
+fn has_saved_shard(state: &JobState, view: &View, plan: &Plan, member: &Member) -> bool {
+    let mut shards =
+        view.worker(state, &member.worker).into_iter().flat_map(|worker| &worker.saved);
+    shards.any(|shard| shard.step == state.committed && shard.ranks as usize == plan.members.len())
 }
 
 /// Whether each rank has either shown that it can write, or is known not to. Nodes that fail
@@ -203,29 +177,17 @@ pub(super) fn are_all_known(state: &JobState, view: &View, ranks: &[Member]) -> 
     nodes.all(|name| !state.is_writer(name) || view.has_probed_for_save(name))
 }
 
-pub(super) fn plan_has_writer(state: &JobState) -> bool {
-    state.plan.as_ref().is_some_and(|plan| has_writer(state, &plan.members))
-}
-
 /// Whether the plan has non-writers, all its ranks are ready, and no save has ended. If such a mesh
 /// has too few nodes to train, it was formed for a handover or a save that is still to come.
 pub(super) fn is_intact_handover(state: &JobState, view: &View) -> bool {
     let Some(plan) = &state.plan else { return false };
     if non_writers(state, &plan.members).is_empty()
-        || matches!(handover::save(state, view), Some(Save::Done | Save::Failed(..)))
+        || matches!(uploads::planned_save(state, view), Some(Save::Done | Save::Failed(..)))
     {
         return false;
     }
-    let ready = mesh::ready(state, view);
+    let ready = pool::ready(state, view);
     plan.members.iter().all(|member| ready.contains(member))
-}
-
-/// The best mesh of the ready workers on nodes that can write, leaving ones included.
-pub(super) fn all_writers(state: &JobState, view: &View) -> Vec<Member> {
-    let mut ready = mesh::ready(state, view);
-    ready.retain(|member| state.is_writer(&member.worker.node));
-    let with_leavers = true;
-    mesh::best(state, view, ready, with_leavers)
 }
 
 /// Whether these ranks have the memory for what the job has to do next. A trainer that describes no
@@ -236,7 +198,7 @@ pub(super) fn has_memory(state: &JobState, view: &View, ranks: &[Member]) -> boo
     // A script is measured in its first step, and a non-writer cannot load the checkpoint before it.
     let cannot_be_measured =
         costs.model.is_script && given.activations.is_none() && !state.checkpoints.is_empty();
-    is_no_larger(state, mesh)
+    layout::is_no_larger(state, mesh)
         || costs.fits(mesh, given)
         || ((cannot_be_measured || only_saves(state, view)) && view.pricing.holds_state(mesh))
 }
@@ -245,32 +207,19 @@ pub(super) fn has_memory(state: &JobState, view: &View, ranks: &[Member]) -> boo
 fn only_saves(state: &JobState, view: &View) -> bool {
     let restored = state.seal.as_ref().map_or(state.committed, |seal| seal.restore.step());
     let trained = if is_training(state, view) { reached(state, view) } else { restored };
-    trained >= ending::last_step(state, view) && mesh::can_save(state, view)
-}
-
-/// Whether `mesh` has the newest plan's stages in at least as many shards, so no rank holds more.
-pub(super) fn is_no_larger(state: &JobState, mesh: Mesh) -> bool {
-    let has_mesh = state.plan.as_ref().is_some_and(|plan| !plan.members.is_empty());
-    let new = mesh.shard(0);
-    let old = state.mesh().shard(0);
-    has_mesh && new.stages == old.stages && new.of >= old.of
+    trained >= last_step(state, view) && pool::can_save(state, view)
 }
 
 /// Whether a mesh of these `writers` has all the state that one with the non-writers would have.
-fn lose_nothing(state: &JobState, view: &View, writers: &[Member]) -> bool {
+pub(super) fn hold_all_that_others_do(state: &JobState, view: &View, writers: &[Member]) -> bool {
     let Some(plan) = &state.plan else { return true };
     if state.holders().all(|holder| state.is_writer(&holder.node)) {
         return true;
     }
     if !state.is_sealed() {
         // The writers' answers to the plan decide. Until all have come, their reported shards do.
-        return sealing::hold_newest(state, view, writers)
-            .unwrap_or_else(|| handover::hold_every_shard(state, view, plan, writers));
+        return donors::lose_no_step(state, view, writers)
+            .unwrap_or_else(|| holdings::hold_throughout(state, view, plan, writers));
     }
-    is_loading(state, view) || handover::hold_every_shard(state, view, plan, writers)
-}
-
-/// Whether the generation starts from a checkpoint or from initial weights, and has made no step.
-pub(super) fn is_loading(state: &JobState, view: &View) -> bool {
-    !handover::restores_from_memory(state) && !is_training(state, view)
+    is_loading(state, view) || holdings::hold_throughout(state, view, plan, writers)
 }

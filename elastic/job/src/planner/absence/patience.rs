@@ -6,10 +6,16 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
-    Generation, NodeId, Step,
+    NodeId, Step,
     deadlines::PlannerDeadline,
     plan::{Member, Plan},
-    planner::{Limits, cause::node_names, growth, layout, mesh, view::View, worker_errors},
+    planner::{
+        Limits, exclusion, growth, layout,
+        progress::is_training,
+        ranks::{node_names, workers_of_plan},
+        view::{View, Waited},
+        worker_errors,
+    },
     report::WorkerState,
     spec::SELF_MANAGED,
     unstable::JobState,
@@ -22,19 +28,11 @@ const WORKER_SHARE: f64 = 0.5;
 /// Steps on the smaller mesh: a join is planned after the first, and waits for the second.
 const STEPS_WITHOUT: f64 = 2.0;
 
-/// How long the mesh has lacked a member since its latest step. All waits in a step share one
-/// limit, so a worker that keeps pausing cannot hold the job up for ever.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Waited {
-    since: (Generation, Step),
-    time: Duration,
-}
-
 impl Waited {
     pub(crate) fn after(self, state: &JobState, view: &View, elapsed: Duration) -> Self {
         let mut step = Step(0);
         let mut is_whole = true;
-        for worker in mesh::workers_of_plan(state) {
+        for worker in workers_of_plan(state) {
             let report = view.worker(state, worker);
             if let Some(progress) = report.and_then(|report| report.progress) {
                 step = step.max(progress.step);
@@ -133,7 +131,7 @@ pub(super) fn are_restarted(state: &JobState, view: &View, lost: &[&Member]) -> 
             && !state.exclusions().contains_key(&member.worker.node)
             && !view.heard.get(&member.worker.node).is_some_and(worker_errors::has_error)
     };
-    lost.is_empty() || (lost.iter().all(is_restarted) && mesh::is_training(state, view))
+    lost.is_empty() || (lost.iter().all(is_restarted) && is_training(state, view))
 }
 
 fn is_replaced(view: &View, member: &Member) -> bool {
@@ -172,7 +170,7 @@ fn latest_step_time(state: &JobState, view: &View, plan: &Plan) -> Option<Durati
 /// How long a new mesh has worked since its seal, or zero once it has made a step.
 fn time_in_first_step(state: &JobState, view: &View) -> Duration {
     match &state.seal {
-        Some(seal) if !mesh::is_training(state, view) => {
+        Some(seal) if !is_training(state, view) => {
             let since_seal = Duration::from_micros(view.clock.0.saturating_sub(seal.at.0));
             since_seal.saturating_sub(view.absences.waited.time)
         }
@@ -200,7 +198,7 @@ fn cost_of_shrinking(
     step: Duration,
     enough: bool,
 ) -> Duration {
-    let ranks = mesh::wanted(state, view).len();
+    let ranks = exclusion::wanted(state, view).len();
     if !enough || ranks >= plan.members.len() {
         return Duration::ZERO;
     }

@@ -310,8 +310,8 @@ fn check_exclusions(cases: u32) {
         fleet.world.follow();
 
         let world = &fleet.world;
-        let wanted = world.observe(|view| mesh::wanted(&world.state, view));
-        let can_train = world.observe(|view| mesh::can_train(&world.state, view, &wanted));
+        let wanted = world.observe(|view| crate::planner::exclusion::wanted(&world.state, view));
+        let can_train = world.observe(|view| pool::can_train(&world.state, view, &wanted));
         prop_assert_eq!(can_train, usable >= min_nodes);
         let is_apart = |name| world.view.trust.get(name) == Some(&Trust::Apart);
         prop_assert!(!wanted.iter().any(|member| is_apart(&member.worker.node)));

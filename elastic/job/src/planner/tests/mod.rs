@@ -67,7 +67,7 @@ pub(super) struct World {
     pub(super) failures: BTreeMap<NodeId, Vec<(WorkerId, FailureKind)>>,
     pub(super) machines: BTreeMap<NodeId, crate::unstable::hosts::MachineId>,
     pub(super) unresponsive: BTreeMap<NodeId, Vec<WorkerId>>,
-    pub(super) absences: super::absence::Absences,
+    pub(super) absences: super::view::Absences,
     pub(super) diagnosis: Option<crate::unstable::links::Diagnosis>,
     pub(super) measurements: BTreeMap<NodeId, Box<crate::unstable::cost::Measurements>>,
 }
