@@ -142,7 +142,8 @@ async fn sample(driver: Arc<Driver>, port: ListenerWatch, beat: Duration) {
     for count in 1_u64.. {
         ticks.tick().await;
         driver.check_peers();
-        driver.handle(Input::Unwritten(dcp::unstable::unwritten_percent()));
+        let percent = dcp::unstable::unwritten_percent();
+        driver.handle(Input::Unwritten(percent, dcp::unstable::write_count()));
         driver.handle(Input::ReadStall(dcp::unstable::read_stall()));
         driver.handle(Input::Sample(driver.sample()));
         if !count.is_multiple_of(SAMPLES_PER_PORT_REPORT) {

@@ -139,6 +139,28 @@ fn mem_1_ranks_that_cannot_reshard_save_their_old_shards() {
 }
 
 #[test]
+fn mem_1_a_job_that_is_stopped_during_a_failed_resharding_saves_its_old_shards() {
+    for seed in seeds(0..10) {
+        let sharding = [Sharding::Zero3, Sharding::Replicated][seed as usize % 2];
+        let mut job = Script::new(seed, Settings { max_nodes: 4, ..endless(3, sharding) });
+        job.until(|job| job.mesh().len() == 3);
+        job.train(3);
+        let fault = MemoryFault { phase: Phase::Resharding, retreats: 0, is_hopeless: true };
+        (0..3).for_each(|node| job.world.set_memory_fault(node, fault));
+        job.world.set_exact_length(Phase::Resharding, 5 * SECOND);
+        job.world.add_node();
+        job.seal();
+        job.world.stop_job(0);
+        let saved = job.event(|event| match event {
+            Event::CheckpointCommitted { step, .. } => Some(step.0),
+            Event::NodeEvicted { .. } => Some(0),
+            _ => None,
+        });
+        assert_eq!(saved, job.applied, "seed={seed}");
+    }
+}
+
+#[test]
 fn mem_1_a_job_trains_on_if_its_leader_dies_while_ranks_run_out_of_memory() {
     for seed in seeds(0..40) {
         let mut random = Random::new(seed);

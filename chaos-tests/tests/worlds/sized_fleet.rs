@@ -43,6 +43,8 @@ pub(crate) enum Action {
     Vanish(usize),
     Replace(usize),
     Join,
+    /// The nodes that start from now on have so many workers.
+    Resize(u32),
     /// A node's storage has a fault for so long.
     Break(usize, StorageFault, Micros),
     Repair(usize),
@@ -243,6 +245,10 @@ impl Fleet {
                 let takes = Inheritance { name: self.random.percent(50), ..Inheritance::default() };
                 world.replace(node, takes);
                 world.nodes() - 1
+            }
+            Action::Resize(slots) => {
+                world.set_slots(slots);
+                return Some(format!("{action:?}"));
             }
             Action::Join => {
                 world.add_node();

@@ -7,7 +7,7 @@ use world::{Micros, Random, unstable::Volume};
 use crate::{
     Scenario, check, check_without_excuses,
     notices::four_nodes,
-    scripted::SECOND,
+    scripted::{SECOND, Script},
     seeds,
     sized_fleet::{Action, Setup, one_of},
 };
@@ -101,6 +101,66 @@ fn stop_3_a_newcomer_takes_the_stage_that_the_staying_nodes_lack() {
         setup.scenario(seed, "STOP-3")
     };
     check(scenario, 0..6);
+}
+
+/// All nodes of a pipeline are warned, and replacements of another size arrive at once.
+#[test]
+fn stop_3_replacements_of_another_size_get_all_stages() {
+    let scenario = |seed| {
+        // The stages, the warned nodes, and the workers on each replacement.
+        let (stages, nodes, slots) = [(2, 2, 2), (4, 4, 4), (2, 4, 2)][seed as usize % 3];
+        let mut setup = four_nodes(nodes, 30 * SECOND);
+        (setup.settings.nodes, setup.settings.max_nodes, setup.settings.min_nodes) = (nodes, 8, 1);
+        setup.settings.sharding = Sharding::Replicated;
+        (setup.settings.parallel.stages, setup.settings.parallel.layers) = (stages, 32);
+        setup.limits.volume.room = 0;
+        setup.agenda.extend([(4 * SECOND, Action::Resize(slots)), (5 * SECOND, Action::Join)]);
+        setup.scenario(seed, "STOP-3")
+    };
+    check(scenario, 0..6);
+}
+
+/// All nodes get 120 s, and a save takes 72 s. An older upload has most of that time ahead of it.
+#[test]
+fn stop_3_the_last_save_replaces_an_upload_that_would_make_it_late() {
+    check(scenario, [188]);
+}
+
+/// Drains the node `seed` 10 s into the upload of step 10, which takes a minute.
+fn drain_during_upload(seed: u64) -> Script {
+    let mut setup = four_nodes(0, 0);
+    setup.settings.save_every = 10;
+    let mut job = Script::new(seed, setup.settings.clone());
+    job.world = setup.world(seed);
+    job.train(10);
+    job.wait(10 * SECOND);
+    job.world.drain(seed as usize);
+    job
+}
+
+#[test]
+fn stop_5_a_drained_node_does_not_wait_for_an_upload_that_stands_still() {
+    for seed in 0..4 {
+        let mut job = drain_during_upload(seed);
+        job.wait(20 * SECOND);
+        assert_eq!(job.exits, [], "seed={seed}");
+        let until = job.world.now() + 600 * SECOND;
+        (0..4).for_each(|node| job.world.hang_folder(node, until));
+        job.wait(30 * SECOND);
+        assert_eq!(job.exits, [(seed as usize, "Left".into())]);
+    }
+}
+
+#[test]
+fn stop_5_a_drained_node_hands_over_and_then_finishes_its_upload() {
+    for seed in 0..4 {
+        let mut job = drain_during_upload(seed);
+        job.until(|job| !job.exits.is_empty());
+        assert_eq!(job.exits, [(seed as usize, "Left".into())]);
+        let state = job.world.state().expect("a job");
+        assert!(state.checkpoints.contains_key(&job::Step(10)), "seed={seed}");
+        assert!(job.mesh().len() == 3 && job.applied > 30, "seed={seed}: step {}", job.applied);
+    }
 }
 
 #[test]

@@ -196,6 +196,8 @@ pub(crate) enum PlannerDeadline {
     SaveAlone,
     /// Nodes poll once a second, so the notices of one wave reach the leader within this time.
     Wave,
+    /// A drained node no longer waits for an upload that has stood still for this long.
+    UploadStall,
 }
 
 impl PlannerDeadline {
@@ -210,6 +212,7 @@ impl PlannerDeadline {
             Self::Gather { lacks_state: true } => limits.seal * 2 + limits.step,
             Self::SaveWhileIdle => limits.seal * 4,
             Self::Wave => limits.seal.min(Duration::from_millis(1600)),
+            Self::UploadStall => limits.seal * 4,
             Self::SaveAlone => limits.seal / 2,
         }
     }

@@ -52,6 +52,10 @@ pub struct Overview {
     pub checkpoint: Option<Step>,
     /// When that was saved, if it is known.
     pub saved_at: Option<Timestamp>,
+    /// The step of the save that is being written, and the percentage that its slowest rank has yet
+    /// to send. Only a node's status has it, and only the leader's covers all nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub upload: Option<(Step, u32)>,
     /// The latest known loss up to `step`.
     pub loss: Option<f32>,
     /// The latest validation loss.

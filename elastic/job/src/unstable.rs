@@ -22,7 +22,7 @@ pub use crate::{
     },
     vocabulary::{
         AgentMessage, Assignment, Command, Decision, Event, FinalChecksums, Frame, FromWorker,
-        Heartbeat, NewPlan, ReplicatedJob, SaveKey, ToWorker, Upload,
+        Heartbeat, NewPlan, ReplicatedJob, SaveKey, ToWorker, Upload, UploadPace,
     },
 };
 

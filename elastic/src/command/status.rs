@@ -174,6 +174,10 @@ fn table(overview: &Overview, status: &Status, agents: &[Status], dump: &Path) -
         1 => format!("checkpoints: step {}\n", checkpoints[0]),
         _ => format!("checkpoints: steps {}\n", checkpoints.join(", ")),
     };
+    text.extend(overview.upload.map(|(step, percent)| match percent {
+        0 => format!("saving step {step}: the last requests are in flight\n"),
+        _ => format!("saving step {step}: {percent}% left to write\n"),
+    }));
     let standbys = super::status_health::standbys(status, agents);
     let lines = usage.iter().flat_map(|usage| usage.lines(overview.condition, dump, standbys));
     text.extend(lines.map(|line| line + "\n"));

@@ -64,7 +64,14 @@ struct JobSummary<'a> {
     generation: u64,
     leader: Option<&'a NodeId>,
     latest_checkpoint: Option<u64>,
+    upload: Option<UploadSummary>,
     loss_explosion: Option<job::explosion::Rise>,
+}
+
+#[derive(Serialize)]
+struct UploadSummary {
+    step: u64,
+    percent_left: u32,
 }
 
 #[derive(Serialize)]
@@ -159,6 +166,9 @@ impl<'a> StatusJson<'a> {
                 reason: job.reason.as_deref(),
                 since: job.since.map(overview::time),
                 refusal: job.refusal.as_deref(),
+                upload: job
+                    .upload
+                    .map(|(step, percent_left)| UploadSummary { step: step.0, percent_left }),
                 held: None,
                 total_steps: job.total_steps.0,
                 era: job.era.0,

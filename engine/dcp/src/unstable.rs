@@ -15,6 +15,12 @@ pub use crate::storage::stall::read_stall;
 /// and one in fifty 20 s.
 pub const BUCKET_SLOW: &str = "bucket-slow";
 
+/// A count that grows while this process's writes advance.
+#[must_use]
+pub fn write_count() -> u64 {
+    crate::storage::write_count()
+}
+
 /// Translates the parameter name `own` to Hugging Face's. `extra` maps further tensors of a layer.
 #[must_use]
 pub fn hugging_face_name(family: Family, own: &str, extra: &'static [Row]) -> Option<String> {

@@ -163,6 +163,7 @@ fn status(agent: &AgentCore) -> Status {
     job.report_standbys(agent.standbys());
     let mut overview = Overview::of(&job);
     overview.domains = agent.domains();
+    overview.upload = agent.upload().map(|pace| (pace.save.0, pace.unwritten));
     job.attach_overview(overview);
     // The chosen layout is in a part of the state that is not sent.
     job.spec.parallel = job.parallel();

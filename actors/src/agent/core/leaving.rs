@@ -81,8 +81,8 @@ impl LeaveDeadline {
         })
     }
 
-    pub(super) fn is_due(&self, cx: &Context) -> bool {
-        cx.now() >= self.last_moment
+    pub(super) fn time_left(&self, cx: &Context) -> Duration {
+        self.last_moment.saturating_sub(cx.now())
     }
 
     /// Whether a step after the one in progress still leaves time for a state transfer.

@@ -88,8 +88,8 @@ impl Shutdown {
         !self.signalled && deadline.allows_another_step(cx, &workers.pace)
     }
 
-    pub(super) fn is_out_of_time(&self, cx: &Context) -> bool {
-        self.deadline.as_ref().is_some_and(|deadline| deadline.is_due(cx))
+    pub(super) fn time_left(&self, cx: &Context) -> Option<Duration> {
+        self.deadline.as_ref().map(|deadline| deadline.time_left(cx))
     }
 
     /// A request to leave or stop still holds in the next era.
@@ -99,7 +99,8 @@ impl Shutdown {
 
     /// Whether a node without a quorum should leave now, instead of waiting for one to return.
     pub(super) fn leaves_without_quorum(&self, cx: &Context, unanswered: Duration) -> bool {
-        let hurries = self.signalled || (self.is_out_of_time(cx) && self.fault.is_none());
+        let is_out_of_time = self.time_left(cx) == Some(Duration::ZERO);
+        let hurries = self.signalled || (is_out_of_time && self.fault.is_none());
         let timeout = if hurries { cx.stretched().reform } else { cx.timeouts.step };
         self.is_leaving && unanswered > timeout
     }

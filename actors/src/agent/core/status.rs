@@ -157,6 +157,14 @@ impl AgentCore {
         heartbeats.filter_map(|(name, beat)| Some((name.clone(), beat.domain.clone()?))).collect()
     }
 
+    /// The newest save that is being written. Only the leader knows of other nodes' ranks.
+    pub(crate) fn upload(&self) -> Option<job::unstable::UploadPace> {
+        let own = self.workers.upload_paces(&self.cx);
+        let beats = self.leadership.iter().flat_map(|it| it.planner.view().heartbeats());
+        let ranks = beats.flat_map(|(_, beat)| &beat.upload_paces).chain(&own);
+        job::unstable::UploadPace::of_saves(ranks).into_values().rfind(|pace| pace.is_running)
+    }
+
     /// Whether this node writes the job's record: the leader, or without a quorum one survivor.
     pub(crate) fn keeps_record(&self) -> bool {
         match self.leader() {

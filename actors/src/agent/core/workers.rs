@@ -23,7 +23,7 @@ use job::{
     report::{WorkerReport, WorkerState},
     supervised::{Lost, Supervised, Urgency},
     unstable::{
-        AgentMessage, Deadline, FinalChecksums, FromWorker, ToWorker, Upload,
+        AgentMessage, Deadline, FinalChecksums, FromWorker, ToWorker,
         cost::{Meter, Shortage},
         links::Diagnosis,
         supervised::{catch_up, prune_lost},
@@ -108,7 +108,7 @@ struct Worker {
     /// The worker has sent [`FromWorker::ChecksLoads`].
     checks_loads: bool,
     read_stall: Duration,
-    upload: Option<Upload>,
+    upload: Option<transfers::ShardWrite>,
     /// The checkpoint named in the latest [`ToWorker::Outlook`], if the worker has asked for one.
     outlook: Option<Step>,
     /// The plan that the worker has yet to answer with [`FromWorker::Sealed`].

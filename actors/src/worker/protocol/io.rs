@@ -30,8 +30,9 @@ pub enum Input {
     /// The background write ended, with this report.
     Written(FromWorker),
     Sample(Sample),
-    /// The percentage of the running write that is left. It comes with each sample.
-    Unwritten(u32),
+    /// The percentage of the running write that is left, and a count that changes while it
+    /// advances. They come with each sample.
+    Unwritten(u32, u64),
     /// How long the running reads have moved no bytes. It comes with each sample.
     ReadStall(Duration),
     /// A peer has closed its connection in the current mesh. It is repeated with each sample.

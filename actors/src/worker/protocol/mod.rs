@@ -127,6 +127,8 @@ pub struct Protocol {
     /// The running write and its plan, until it is cancelled.
     upload: Option<(SaveId, Arc<Plan>)>,
     unwritten_percent: u32,
+    /// The count of the latest [`Input::Unwritten`].
+    write_count: u64,
     /// The latest write failed and will be retried, so it has not been reported as a failed save.
     interrupted: bool,
     /// The step of the job's newest checkpoint, once the agent has told it.
@@ -187,6 +189,7 @@ impl Protocol {
             writing: None,
             upload: None,
             unwritten_percent: 0,
+            write_count: 0,
             interrupted: false,
             committed: None,
             save_requests: (Step(0), 0),
@@ -224,7 +227,7 @@ impl Protocol {
                 self.end_upload();
             }
             Input::Sample(sample) => self.report(FromWorker::Activity(self.activity(sample))),
-            Input::Unwritten(percent) => self.unwritten_percent = percent,
+            Input::Unwritten(percent, count) => self.on_unwritten(percent, count),
             Input::ReadStall(time) => {
                 if matches!(&self.state, State::Running(it) if it.phase() == Phase::Loading) {
                     self.report(FromWorker::ReadStall(time));
@@ -238,6 +241,16 @@ impl Protocol {
         }
         self.advance();
         std::mem::take(&mut self.effects)
+    }
+
+    fn on_unwritten(&mut self, percent: u32, count: u64) {
+        self.unwritten_percent = percent;
+        let has_moved = std::mem::replace(&mut self.write_count, count) != count;
+        // Until the snapshot has begun, the percentage is that of the previous write.
+        let takes_snapshot = matches!(self.state, State::Running(Operation::Snapshot { .. }));
+        if has_moved && self.upload.is_some() && !takes_snapshot {
+            self.report(FromWorker::Unwritten(percent));
+        }
     }
 
     /// Ranks learn of a plan at different times, so a peer may stop at a step boundary that this

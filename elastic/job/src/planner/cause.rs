@@ -484,6 +484,7 @@ impl Situation<'_> {
 
     fn who_leaves(&self) -> String {
         let mut nodes = Vec::from_iter(self.leaving.iter().map(|member| &member.worker.node));
+        nodes.sort();
         nodes.dedup();
         let (preempted, others): (Vec<_>, Vec<_>) =
             nodes.into_iter().partition(|node| self.state.is_preempted(node));

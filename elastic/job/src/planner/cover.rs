@@ -34,17 +34,14 @@ fn smallest_cover(
     groups: &[Vec<Member>],
     trained: &BTreeSet<&WorkerRef>,
 ) -> Option<BTreeSet<usize>> {
-    let seal = state.chain.last()?;
-    // A standby that joined the generation may still hold the shards of an old step. A worker
-    // counts once it has restored, or if its state was at most one step behind the seal.
-    let is_current = |worker: &&WorkerRef| {
-        let row = holdings::of(state, view, worker);
-        (trained.contains(worker) || trained.contains(&former(worker)))
-            && (row.has_copies_in(seal.generation) || !row.is_behind(seal.restore))
-    };
+    // A standby that joined the generation may still hold the shards of an old step.
+    let is_current = holdings::is_current(state, view);
+    let has_trained =
+        |worker: &&WorkerRef| trained.contains(worker) || trained.contains(&former(worker));
     let shards = |group: &Vec<Member>| -> Vec<Shard> {
-        let workers = group.iter().map(|member| &member.worker).filter(is_current);
-        workers.flat_map(|worker| holdings::of(state, view, worker).shards).copied().collect()
+        let workers = group.iter().map(|member| &member.worker).filter(has_trained);
+        let rows = workers.map(|worker| holdings::of(state, view, worker));
+        rows.filter(&is_current).flat_map(|row| row.shards).copied().collect()
     };
     let held: Vec<_> = groups.iter().map(shards).collect();
     let layouts: BTreeSet<_> = held.iter().flatten().map(|shard| shard.layout()).collect();

@@ -12,11 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     deadlines::PlannerDeadline,
+    mesh::Mesh,
     plan::{Member, Plan, Seal},
     planner::{
         Limits,
         holdings::{self, is_complete},
-        layout, pool, progress,
+        layout, mesh, pool, progress,
         ranks::{has_leaver, has_new_leavers, has_notice, is_leaving, staying},
         savers,
         uploads::{self, Save},
@@ -55,7 +56,7 @@ pub(super) fn next_move(
         return None;
     }
     if gives_shards_away(state, view, plan) {
-        return Some((Move::KeepOldShards, savers::staying_savers(state, view)));
+        return Some((Move::KeepOldShards, savers::on_staying_nodes(state, view)));
     }
     if uploads::planned_save(state, view) != Some(Save::Pending) {
         return None;
@@ -63,15 +64,19 @@ pub(super) fn next_move(
     if !progress::have_all_restored(state, view, plan) {
         return (!state.leavers().is_empty()).then(|| (Move::Wait, plan.members.clone()));
     }
-    let standbys = staying(state, &standbys);
-    if !is_save_slow(view, limits, seal) || !heirs_lack_shards(state, view, plan, seal, &standbys) {
+    // A trainer that reports no shards cannot hand any over.
+    let reports_shards = |of: &Member| !holdings::of(state, view, &of.worker).shards.is_empty();
+    if !is_save_slow(view, limits, seal)
+        || !plan.members.iter().all(reports_shards)
+        || holdings::hold_now(state, view, &staying(state, &ready))
+    {
         return None;
     }
     // Try the same mesh, then one with standbys that stay, and then a faster save by all writers.
     if !staying(state, &plan.members).is_empty() && has_new_leavers(state, plan) {
         return Some((Move::HandOver, plan.members.clone()));
     }
-    if let Some(ranks) = with_more_heirs(state, view, plan, &ready, &standbys) {
+    if let Some(ranks) = with_more_heirs(state, view, plan, &ready, &staying(state, &standbys)) {
         let widens = widens_save(state, view, plan, &ranks);
         return Some((if widens { Move::WidenSave } else { Move::HandOver }, ranks));
     }
@@ -86,24 +91,6 @@ fn is_save_slow(view: &View, limits: &Limits, seal: &Seal) -> bool {
     // Another leader may have sealed it, with a clock that is ahead.
     let waited = u128::from(view.clock.0.abs_diff(seal.at.0));
     waited >= PlannerDeadline::SaveAlone.of(limits).as_micros()
-}
-
-/// Whether the members and `standbys` that stay lack a shard, which a handover could give them.
-fn heirs_lack_shards(
-    state: &JobState,
-    view: &View,
-    plan: &Plan,
-    seal: &Seal,
-    standbys: &[Member],
-) -> bool {
-    let row = |member: &Member| holdings::of(state, view, &member.worker);
-    // A trainer that reports no shards cannot hand any over.
-    if plan.members.iter().any(|member| row(member).shards.is_empty()) {
-        return false;
-    }
-    let with_step = standbys.iter().filter(|of| row(of).step() == Some(seal.restore.step()));
-    let members = staying(state, &plan.members);
-    !is_complete(holdings::shards(state, view, members.iter().chain(with_step)))
 }
 
 /// A mesh that adds `standbys` to the plan's heirs, if there is one.
@@ -133,21 +120,24 @@ fn widens_save(state: &JobState, view: &View, plan: &Plan, ranks: &[Member]) -> 
 /// have no host memory for copies.
 fn spread_heirs(state: &JobState, view: &View, ranks: Vec<Member>) -> Vec<Member> {
     let Some(mesh) = layout::of(state, view, ranks.len()) else { return ranks };
-    let leaves = |member: &Member| is_leaving(state, &member.worker.node);
-    let own_every_shard = |ranks: &[Member]| {
-        let heirs = (0..).zip(ranks).filter(|(_, member)| !leaves(member));
-        is_complete(heirs.map(|(rank, _)| mesh.shard(rank)))
-    };
-    let mut nodes = Vec::from_iter(ranks.chunk_by(|a, b| a.worker.node == b.worker.node));
-    let mut first_ranks = Vec::from_iter(
-        nodes.iter().scan(0, |next, node| Some(std::mem::replace(next, *next + node.len() as u32))),
-    );
-    // With pipeline stages, the ranks of a replica are not consecutive.
+    // With pipeline stages, the ranks of a replica are not consecutive, and a node that is larger
+    // than a stage must be split. The ranks that compute a micro-batch together stay neighbors.
+    let mut groups = mesh::neighbours(&state.spec.parallel, ranks.clone());
+    let size = groups.first().map_or(1, Vec::len);
+    let mut first_ranks = Vec::from_iter((0..mesh.ranks()).step_by(size));
     first_ranks.sort_by_key(|&rank| mesh.copy(rank));
-    nodes.sort_by_key(|node| node.iter().any(leaves));
-    let placed = BTreeMap::from_iter(first_ranks.into_iter().zip(nodes));
-    let spread = Vec::from_iter(placed.into_values().flatten().cloned());
-    if own_every_shard(&spread) && !own_every_shard(&ranks) { spread } else { ranks }
+    groups.sort_by_key(|group| has_leaver(state, group));
+    let placed = BTreeMap::from_iter(first_ranks.into_iter().zip(groups));
+    let spread = Vec::from_iter(placed.into_values().flatten());
+    let helps = spread.len() == ranks.len()
+        && heirs_own_every_shard(state, mesh, &spread)
+        && !heirs_own_every_shard(state, mesh, &ranks);
+    if helps { spread } else { ranks }
+}
+
+fn heirs_own_every_shard(state: &JobState, mesh: Mesh, ranks: &[Member]) -> bool {
+    let heirs = (0..).zip(ranks).filter(|(_, member)| !is_leaving(state, &member.worker.node));
+    is_complete(heirs.map(|(rank, _)| mesh.shard(rank)))
 }
 
 /// Whether a notice has come during a resharding, after which the nodes that stay may lack a shard

@@ -43,7 +43,8 @@ pub(super) fn ranks(state: &JobState, view: &View, heirs: &[Member]) -> Option<V
     if is_safe || saves_first {
         return None;
     }
-    let ranks = savers::usual_savers(state, view); // Normally the current mesh, leavers included.
+    // Normally the current mesh, leavers included. The heirs lack the state, so any risk is worth it.
+    let ranks = savers::candidates(state, view).next()?;
     // The same handover would fail again: the heirs lack the memory for the copies.
     let has_tried =
         ranks == plan.members && !has_new_leavers(state, plan) && has_settled(state, view, plan);

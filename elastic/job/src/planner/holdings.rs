@@ -1,8 +1,9 @@
 //! Who holds which step and which shards: one [`Holding`] for each worker, and what groups of
-//! workers hold between them. No other file reads that from the reports.
+//! workers hold between them.
 //!
 //! | Question about some workers | Function |
 //! |---|---|
+//! | Are this one's shards those of the newest step? | [`is_current`] |
 //! | Do they hold the newest step at this moment? | [`hold_now`] |
 //! | Would they, if the running transfer were aborted? | [`hold_if_aborted`] |
 //! | Do they both then and after the transfer, so that the others may go? | [`hold_throughout`] |
@@ -14,7 +15,7 @@ use crate::{
     Generation, Step,
     plan::{Member, Plan, Purpose, Restore, Shard, WorkerRef},
     planner::{progress, view::View},
-    report::Sealed,
+    report::{Position, Sealed},
     unstable::JobState,
 };
 
@@ -29,7 +30,8 @@ pub(super) struct Holding<'a> {
     copied_in: Option<Generation>,
     /// The latest generation in which it made a step.
     trained_in: Option<Generation>,
-    has_restored: bool,
+    /// The latest generation in which it restored.
+    restored_in: Option<Generation>,
 }
 
 /// Rows are read on demand, since most decisions need only a few among thousands.
@@ -42,7 +44,7 @@ pub(super) fn of<'a>(state: &JobState, view: &'a View, worker: &WorkerRef) -> Ho
         shards: health.map_or(&[], |health| &health.shards),
         copied_in: health.and_then(|health| health.protection).map(|(generation, _)| generation),
         trained_in: report.progress.map(|progress| progress.generation),
-        has_restored: report.resumed.is_some(),
+        restored_in: report.resumed.map(|timing| timing.generation),
     }
 }
 
@@ -64,16 +66,38 @@ impl<'a> Holding<'a> {
 
     /// Whether a worker has training state, as far as it says.
     pub(super) fn has_state(&self) -> bool {
-        self.trained_in.is_some() || self.has_restored || self.step().is_some()
+        self.trained_in.is_some() || self.restored_in.is_some() || self.step().is_some()
     }
 
     pub(super) fn has_copies_in(&self, generation: Generation) -> bool {
         self.copied_in == Some(generation)
     }
 
-    /// Whether it stopped at an older step than one from which it could catch up with `step`.
-    pub(super) fn is_behind(&self, step: Step) -> bool {
-        self.step().is_some_and(|own| own.next() < step)
+    /// Whether it stopped at another step, without the gradient that leads to `step`. A standby
+    /// can be ahead if the job has gone back to a checkpoint.
+    fn is_elsewhere(&self, step: Step) -> bool {
+        match self.answer.map(|answer| answer.position) {
+            Some(Position::Open(own)) => own != step,
+            Some(Position::Prepared(own)) => own != step && own.next() != step,
+            Some(Position::Fresh) | None => false,
+        }
+    }
+}
+
+/// A test for whether a row's shards are those of the job's newest step.
+pub(super) fn is_current(state: &JobState, view: &View) -> impl Fn(&Holding) -> bool {
+    let seal = state.chain.last().map(|seal| (seal.generation, seal.restore));
+    let mut ranks = state.sealed_members.iter().map(|worker| of(state, view, worker));
+    let has_trained = seal.is_some_and(|(sealed, _)| ranks.any(|it| it.trained_in == Some(sealed)));
+    move |row| match seal {
+        None => false,
+        // A step leaves the standbys behind, and renews only the copies of its own generation.
+        Some((generation, _)) if has_trained => row.has_copies_in(generation),
+        Some((generation, step)) => {
+            row.has_copies_in(generation)
+                || row.restored_in == Some(generation)
+                || !row.is_elsewhere(step)
+        }
     }
 }
 
@@ -88,15 +112,8 @@ pub(super) fn shards<'a>(
 
 /// Whether these workers now hold the newest step between them, in any layout.
 pub(super) fn hold_now(state: &JobState, view: &View, members: &[Member]) -> bool {
-    let Some(seal) = state.chain.last() else { return false };
-    let mut ranks = state.sealed_members.iter().map(|worker| of(state, view, worker));
-    let has_trained = ranks.any(|rank| rank.trained_in == Some(seal.generation));
-    // Until the generation makes a step, a state at most one step behind its seal counts too.
-    let is_current = |row: &Holding| {
-        row.has_copies_in(seal.generation) || (!has_trained && !row.is_behind(seal.restore))
-    };
-    let rows = members.iter().map(|member| of(state, view, &member.worker)).filter(is_current);
-    is_complete(rows.flat_map(|row| row.shards).copied())
+    let rows = members.iter().map(|member| of(state, view, &member.worker));
+    is_complete(rows.filter(is_current(state, view)).flat_map(|row| row.shards).copied())
 }
 
 /// Whether the heirs would hold every shard if the transfer were aborted. `None` if there is none.

@@ -35,7 +35,7 @@ pub(super) fn saves_while_waiting(state: &JobState, view: &View, limits: &Limits
     if waited < delay || !pool::can_save(state, view) {
         return false;
     }
-    let savers = savers::usual_savers(state, view);
+    let savers = savers::savers(state, view);
     donors::step_in_memory(state, view, &savers) > Some(state.saved_step())
         && layout::has_room(state, view, &savers)
 }

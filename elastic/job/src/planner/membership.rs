@@ -30,13 +30,12 @@ pub(super) fn deaths(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
         LazyCell::new(|| workers_of_plan(state).map(|worker| &worker.node).collect());
     let is_transferring = LazyCell::new(|| progress::is_transferring(state, view));
     let can_save = LazyCell::new(|| !savers(state, view).is_empty());
-    let uploading = LazyCell::new(|| uploads::needed_nodes(state, view));
-    // STOP-5: a warned node uses its time.
+    let uploading = LazyCell::new(|| uploads::needed_nodes(state, view, limits));
+    // STOP-5: a leaving node uses its time.
     let finishes_upload = |name| {
         // A new leader may not have heard the node yet.
         let beat = view.heartbeat(name);
-        state.is_preempted(name)
-            && beat.is_none_or(|beat| !beat.is_out_of_time && uploading.contains(name))
+        beat.is_none_or(|beat| beat.time_left != Some(Duration::ZERO) && uploading.contains(name))
     };
     let awaited: LazyCell<BTreeSet<&NodeId>, _> = LazyCell::new(|| {
         absence::awaited(state, view, limits).into_iter().map(|of| &of.node).collect()

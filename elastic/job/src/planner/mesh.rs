@@ -79,7 +79,7 @@ pub(super) fn best(
 /// Ranks that compute a micro-batch together are neighbours on one node, or at least
 /// those that share each matrix, where a node has room for so many. Of each node
 /// come whole groups; the rest stands by.
-fn neighbours(parallel: &Parallel, members: Vec<Member>) -> Vec<Vec<Member>> {
+pub(super) fn neighbours(parallel: &Parallel, members: Vec<Member>) -> Vec<Vec<Member>> {
     let mut nodes: BTreeMap<NodeId, Vec<Member>> = BTreeMap::new();
     for member in &members {
         nodes.entry(member.worker.node.clone()).or_default().push(member.clone());

@@ -80,8 +80,7 @@ pub(super) fn next_mesh(state: &JobState, view: &View, limits: &Limits) -> NextM
         || (!enough && idle::saves_while_waiting(state, view, limits))
         || (!enough && writers::is_intact_handover(state, view))
     {
-        let old_ranks = memory::old_mesh(state, view).map(|(ranks, _)| ranks);
-        let savers = old_ranks.unwrap_or_else(|| savers::savers(state, view));
+        let savers = savers::savers(state, view);
         if !savers.is_empty() {
             return save(savers, true);
         }
@@ -92,5 +91,5 @@ pub(super) fn next_mesh(state: &JobState, view: &View, limits: &Limits) -> NextM
 /// STORE-4: whether the writers among `ranks` save a checkpoint without the others, or are doing so.
 fn writers_save_alone(state: &JobState, view: &View, ranks: &[Member]) -> bool {
     writers::owe_checkpoint(state, view, ranks)
-        && writers::can_save_alone(state, view, &savers::usual_savers(state, view))
+        && writers::are_ready_to_save(state, view, &savers::savers(state, view))
 }

@@ -30,6 +30,9 @@ pub(super) fn members(state: &JobState) -> &[Member] {
 pub(super) fn distinct_nodes(members: &[Member]) -> usize {
     let mut names: Vec<&NodeId> = members.iter().map(|member| &member.worker.node).collect();
     names.dedup();
+    // A handover may have split a node's ranks.
+    names.sort();
+    names.dedup();
     names.len()
 }
 
@@ -80,6 +83,7 @@ pub(super) fn non_writers<'a>(state: &JobState, ranks: &'a [Member]) -> Vec<&'a 
     }
     let nodes = ranks.iter().map(|member| &member.worker.node);
     let mut nodes = Vec::from_iter(nodes.filter(|name| !state.is_writer(name)));
+    nodes.sort();
     nodes.dedup();
     nodes
 }

@@ -4,42 +4,114 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     NodeId,
-    plan::Member,
+    plan::{Member, WorkerRef},
     planner::{
-        absence, exclusion, holdings, layout, mesh, pool, progress,
+        absence, exclusion, holdings, layout, memory, mesh, pool, progress,
         ranks::{
             distinct_nodes, has_notice, has_writer, is_leaving, members, non_writers, staying,
+            workers_of_plan,
         },
         view::View,
         writers,
     },
-    state::Phase,
+    state::{Phase, suspicion::among},
     unstable::JobState,
 };
 
+struct Search<'a> {
+    state: &'a JobState,
+    view: &'a View,
+    /// See [`holders`].
+    holders: Vec<Member>,
+}
+
+/// The meshes that may save, the best first. Each is `None` unless it holds the state, and can
+/// write it or hand it over to ranks that can.
+const CANDIDATES: &[fn(&Search) -> Option<Vec<Member>>] = &[
+    before_failed_transfer,
+    holders_that_all_write,
+    only_writers,
+    holders_with_a_writer,
+    best_to_train,
+    holders_and_standbys_that_write,
+];
+
 /// The ranks that save the state. There are none if it is safer in the memory of those that stay.
 pub(super) fn savers(state: &JobState, view: &View) -> Vec<Member> {
-    let usual = usual_savers(state, view); // Normally the current mesh, leavers included.
-    let heirs = staying(state, &pool::ready(state, view));
+    // STOP-3: once the nodes that stay hold every shard, only `elastic stop` may risk that.
     let may_wait = state.phase != Phase::Stopping || state.stopped_by_departures();
-    if !may_wait || !holdings::hold_now(state, view, &heirs) {
-        return usual;
+    let is_safe =
+        may_wait && holdings::hold_now(state, view, &staying(state, &pool::ready(state, view)));
+    candidates(state, view)
+        .find(|ranks| !is_safe || is_harmless(state, view, ranks))
+        .unwrap_or_else(|| on_staying_nodes(state, view))
+}
+
+/// Those of the [`CANDIDATES`] that exist, whether or not their resharding is a risk.
+pub(super) fn candidates<'a>(
+    state: &'a JobState,
+    view: &'a View,
+) -> impl Iterator<Item = Vec<Member>> {
+    let search = Search { state, view, holders: holders(state, view) };
+    CANDIDATES.iter().filter_map(move |candidate| candidate(&search))
+}
+
+/// MEM-1: any other mesh would repeat the transfer that has run out of memory.
+fn before_failed_transfer(&Search { state, view, .. }: &Search) -> Option<Vec<Member>> {
+    memory::old_mesh(state, view).map(|(ranks, _)| ranks)
+}
+
+fn holders_that_all_write(Search { state, holders, .. }: &Search) -> Option<Vec<Member>> {
+    non_writers(state, holders).is_empty().then(|| holders.clone())
+}
+
+fn only_writers(&Search { state, view, .. }: &Search) -> Option<Vec<Member>> {
+    let ranks = all_writers(state, view);
+    let can_save = layout::has_room(state, view, &ranks)
+        && writers::hold_all_that_others_do(state, view, &ranks);
+    can_save.then_some(ranks)
+}
+
+/// Its non-writers hand over first.
+fn holders_with_a_writer(Search { state, holders, .. }: &Search) -> Option<Vec<Member>> {
+    has_writer(state, holders).then(|| holders.clone())
+}
+
+fn best_to_train(&Search { state, view, .. }: &Search) -> Option<Vec<Member>> {
+    let ranks = exclusion::wanted(state, view);
+    let can_save =
+        has_writer(state, &ranks) && writers::hold_all_that_others_do(state, view, &ranks);
+    can_save.then_some(ranks)
+}
+
+/// All writers stand by and leave. They take ranks, so that the others can hand over to them.
+/// Where that is impossible, the holders can only try to write.
+fn holders_and_standbys_that_write(search: &Search) -> Option<Vec<Member>> {
+    let &Search { state, view, ref holders } = search;
+    if has_writer(state, holders) {
+        return None;
+    }
+    let (writers, ready) = (all_writers(state, view), pool::ready(state, view));
+    let nodes = writers.iter().map(|member| &member.worker.node).collect();
+    with_newcomers(state, view, holders, &ready, &nodes).or_else(|| Some(holders.clone()))
+}
+
+/// Whether these ranks have room for the state, and no shard would go back to a warned node.
+fn is_harmless(state: &JobState, view: &View, ranks: &[Member]) -> bool {
+    if memory::old_mesh(state, view).is_some_and(|(old, _)| old == ranks) {
+        return true; // They save what they have, in place.
     }
     let has_handed_over = state.sealed_to_save && !state.leavers().is_empty();
-    let moves_shards = usual.iter().map(|member| &member.worker).ne(&state.sealed_members)
+    let moves_shards = ranks.iter().map(|member| &member.worker).ne(&state.sealed_members)
         || (!state.is_sealed() && !progress::has_restored(state, view))
-        || (has_handed_over && writers::hand_over_first(state, view, &usual));
-    let is_mixed = has_notice(state, &usual) && !staying(state, &usual).is_empty();
-    let gives_shards_back = moves_shards && is_mixed;
-    if !gives_shards_back && layout::has_room(state, view, &usual) {
-        return usual;
-    }
-    staying_savers(state, view)
+        || (has_handed_over && writers::hand_over_first(state, view, ranks));
+    let is_mixed = has_notice(state, ranks) && !staying(state, ranks).is_empty();
+    !(moves_shards && is_mixed) && layout::has_room(state, view, ranks)
 }
 
 /// The mesh of the nodes that stay, if it can save alone. It has non-writers only if it needs their
 /// shards.
-pub(super) fn staying_savers(state: &JobState, view: &View) -> Vec<Member> {
+pub(super) fn on_staying_nodes(state: &JobState, view: &View) -> Vec<Member> {
     let mut meshes = vec![exclusion::wanted(state, view)];
     if !non_writers(state, &meshes[0]).is_empty() {
         let mut ready = staying(state, &pool::ready(state, view));
@@ -47,39 +119,13 @@ pub(super) fn staying_savers(state: &JobState, view: &View) -> Vec<Member> {
         let with_leavers = true;
         meshes.insert(0, mesh::best(state, view, ready, with_leavers));
     }
-    let can_save = |ranks: &Vec<Member>| {
-        has_writer(state, ranks)
-            && holdings::hold_now(state, view, ranks)
-            && layout::has_room(state, view, ranks)
-    };
-    meshes.into_iter().find(can_save).unwrap_or_default()
+    meshes.into_iter().find(|ranks| can_save_alone(state, view, ranks)).unwrap_or_default()
 }
 
-/// The ranks that save in place of the [`holders`]: only writers, if they hold the state.
-pub(super) fn usual_savers(state: &JobState, view: &View) -> Vec<Member> {
-    let usual = holders(state, view);
-    if non_writers(state, &usual).is_empty() {
-        return usual;
-    }
-    let writers = all_writers(state, view);
-    if layout::has_room(state, view, &writers)
-        && writers::hold_all_that_others_do(state, view, &writers)
-    {
-        return writers;
-    }
-    if has_writer(state, &usual) {
-        return usual;
-    }
-    let best_to_train = exclusion::wanted(state, view);
-    if has_writer(state, &best_to_train)
-        && writers::hold_all_that_others_do(state, view, &best_to_train)
-    {
-        return best_to_train;
-    }
-    // All writers stand by and leave. They take ranks, so that the others can hand over to them.
-    let ready = pool::ready(state, view);
-    let nodes = writers.iter().map(|member| &member.worker.node).collect();
-    with_newcomers(state, view, &usual, &ready, &nodes).unwrap_or(usual)
+fn can_save_alone(state: &JobState, view: &View, ranks: &[Member]) -> bool {
+    has_writer(state, ranks)
+        && holdings::hold_now(state, view, ranks)
+        && layout::has_room(state, view, ranks)
 }
 
 /// The ranks that hold the state, leaving ones and non-writers included: the current mesh if it is
@@ -98,22 +144,22 @@ fn holders(state: &JobState, view: &View) -> Vec<Member> {
         return mesh::best(state, view, pool::ready(state, view), true);
     }
     // STOP-3: a mesh that is still shrinking would only delay its save, and then have fewer links.
+    if state.sealed_to_save || !progress::is_transferring(state, view) {
+        return current.to_vec();
+    }
+    let (is_member, is_current) =
+        (among(workers_of_plan(state)), holdings::is_current(state, view));
+    let was_just_dropped = |worker: &WorkerRef| {
+        let row = holdings::of(state, view, worker);
+        is_leaving(state, &worker.node) && row.step().is_some() && is_current(&row)
+    };
     let mut holders = pool::ready(state, view);
-    holders.retain(|member| current.contains(member) || was_just_dropped(state, view, member));
+    holders.retain(|member| is_member(&member.worker) || was_just_dropped(&member.worker));
     if holders.len() > current.len() {
         mesh::best(state, view, holders, true)
     } else {
         current.to_vec()
     }
-}
-
-/// Whether a leaver still holds the step that a training mesh is resharding without it.
-fn was_just_dropped(state: &JobState, view: &View, member: &Member) -> bool {
-    let step = holdings::of(state, view, &member.worker).step();
-    is_leaving(state, &member.worker.node)
-        && step.is_some_and(|step| step.next() >= state.committed)
-        && !state.sealed_to_save
-        && progress::is_transferring(state, view)
 }
 
 /// The mesh that an unsealed plan is about to replace, if it is intact. It still holds the shards.

@@ -1,25 +1,47 @@
-//! Which saves can still commit. Their warned nodes stay (STOP-5), and all other writes are
+//! Which saves can still commit. Their leaving nodes stay (STOP-5), and all other writes are
 //! cancelled (SAVE-1). Also, how the save stands for which a generation was planned.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     Generation, NodeId, Step,
+    deadlines::PlannerDeadline,
     plan::{Plan, Purpose},
-    planner::{checkpoints, ranks::workers_of_plan, view::View},
+    planner::{Limits, checkpoints, progress, ranks::workers_of_plan, view::View},
     report::WorkerState,
-    unstable::{JobState, SaveKey},
+    unstable::{JobState, SaveKey, UploadPace},
 };
+
+/// By this factor a save may take longer than the pace of an earlier one promises.
+const CAUTION: f64 = 1.25;
+/// An upload with less than this percentage left is worth more than the time that it still takes.
+const NEARLY_WRITTEN: u32 = 10;
 
 /// The nodes with a part in a save that can commit. The leader forgets the shards of a node that
 /// has left, so a node is needed until the commit.
-pub(super) fn needed_nodes<'a>(state: &'a JobState, view: &'a View) -> BTreeSet<&'a NodeId> {
-    let saves = Saves::new(state, view);
-    let viable = saves.parts.iter().filter(|(save, _)| saves.can_commit(state, save));
-    viable.flat_map(|(_, parts)| parts.nodes.values().copied()).collect()
+pub(super) fn needed_nodes<'a>(
+    state: &'a JobState,
+    view: &'a View,
+    limits: &Limits,
+) -> BTreeSet<&'a NodeId> {
+    let (saves, paces) = (Saves::new(state, view), paces(view));
+    // Without a deadline, nothing else would end the wait for a save that stands still.
+    let has_deadline = |name| view.heartbeat(name).is_some_and(|beat| beat.time_left.is_some());
+    let mut needed = BTreeSet::new();
+    for (save, parts) in saves.parts.iter().filter(|(save, _)| saves.can_commit(state, save)) {
+        let stall = PlannerDeadline::UploadStall.of(limits);
+        let advances = paces.get(save).is_some_and(|pace| pace.idle < stall);
+        needed.extend(parts.nodes.values().filter(|name| advances || has_deadline(name)));
+    }
+    needed
 }
 
-/// The running writes of saves that can no longer commit.
+/// The pace of each save that ranks have begun, and that is not committed.
+fn paces(view: &View) -> BTreeMap<SaveKey, UploadPace> {
+    UploadPace::of_saves(view.heartbeats().flat_map(|(_, beat)| &beat.upload_paces))
+}
+
+/// The running writes of saves that can no longer commit, or that the last save replaces.
 pub(crate) fn doomed<'a>(state: &JobState, view: &'a View) -> BTreeSet<(&'a NodeId, SaveKey)> {
     let mut running = BTreeSet::new();
     for (name, beat) in view.heartbeats() {
@@ -28,9 +50,31 @@ pub(crate) fn doomed<'a>(state: &JobState, view: &'a View) -> BTreeSet<(&'a Node
     }
     if !running.is_empty() {
         let saves = Saves::new(state, view);
-        running.retain(|(_, save)| !saves.can_commit(state, save));
+        let replaced = replaced_by_last_save(state, view, &saves);
+        running.retain(|(_, save)| !saves.can_commit(state, save) || replaced == Some(*save));
     }
     running
+}
+
+/// STOP-3: a rank writes one snapshot at a time. This finds an older upload that holds up a save
+/// before a deadline, if that save can arrive in time, and might not after the wait.
+fn replaced_by_last_save(state: &JobState, view: &View, saves: &Saves) -> Option<SaveKey> {
+    let is_waiting = state.sealed_to_save
+        && progress::has_restored(state, view)
+        && planned_save(state, view) == Some(Save::Pending);
+    if !is_waiting {
+        return None;
+    }
+    let beats = state.sealed_members.iter().filter_map(|worker| view.heartbeat(&worker.node));
+    let left = beats.filter_map(|beat| beat.time_left).min()?.as_secs_f64();
+    let (save, pace) = paces(view).into_iter().rfind(|((step, ..), _)| *step < state.committed)?;
+    let length = pace.length?.as_secs_f64();
+    let wait = length * f64::from(pace.unwritten) / 100.0;
+    // Fewer ranks take longer. More may be no faster, since they share their links and the bucket.
+    let shrinkage = f64::from(saves.parts.get(&save)?.ranks) / state.sealed_members.len() as f64;
+    let own = length * shrinkage.max(1.0);
+    let is_late = pace.unwritten >= NEARLY_WRITTEN && (wait + own) * CAUTION > left;
+    (is_late && own * CAUTION < left).then_some(save)
 }
 
 #[derive(Default)]

@@ -136,7 +136,7 @@ fn has_begun_checkpoint(state: &JobState, view: &View, member: &Member) -> bool 
 }
 
 /// Whether the latest probes of all `savers` have succeeded, and they have room for the state.
-pub(super) fn can_save_alone(state: &JobState, view: &View, savers: &[Member]) -> bool {
+pub(super) fn are_ready_to_save(state: &JobState, view: &View, savers: &[Member]) -> bool {
     let mut nodes = savers.iter().map(|member| &member.worker.node);
     nodes.all(|name| state.is_writer(name) && view.has_written_for(name, Duration::ZERO))
         && has_memory(state, view, savers)

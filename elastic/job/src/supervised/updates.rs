@@ -142,6 +142,7 @@ pub fn record_message(worker: &mut Supervised, message: FromWorker) -> Urgency {
         | FromWorker::ScriptMemory(_)
         | FromWorker::SlowLink(_)
         | FromWorker::Upload(_)
+        | FromWorker::Unwritten(_)
         | FromWorker::ChecksLoads
         | FromWorker::ReadStall(_)
         | FromWorker::ValidationTime(_)

@@ -1,5 +1,7 @@
 //! The heartbeat, in which an agent reports to the leader and asks it to renew its lease.
 
+use std::{collections::BTreeMap, time::Duration};
+
 use serde::{Deserialize, Serialize};
 
 #[cfg(doc)]
@@ -43,8 +45,8 @@ pub struct Heartbeat {
     pub trains_on: bool,
     /// The node has a preemption notice.
     pub preempted: bool,
-    /// The rest of its notice is needed for its exit.
-    pub is_out_of_time: bool,
+    /// The time until a leaving node with a deadline must begin to exit.
+    pub time_left: Option<Duration>,
     /// The latest validation of a rank on the node.
     pub validation: Option<(Step, f64)>,
     pub rises: NodeRises,
@@ -75,6 +77,8 @@ pub struct Heartbeat {
     pub offer: Option<Box<Inheritance>>,
     /// The latest [`FromWorker::Upload`] of each live worker.
     pub uploads: Vec<(WorkerId, Upload)>,
+    /// The paces of those uploads, until their step is saved.
+    pub upload_paces: Vec<UploadPace>,
     /// All its workers have sent [`FromWorker::ChecksLoads`].
     pub checks_loads: bool,
 }
@@ -89,6 +93,34 @@ pub struct Upload {
     pub rank: u32,
     pub ranks: u32,
     pub is_running: bool,
+}
+
+/// How a rank's write advances, or that of a whole save.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct UploadPace {
+    pub save: SaveKey,
+    pub is_running: bool,
+    /// The percentage that has not begun.
+    pub unwritten: u32,
+    /// An estimate of the time for all of it, once enough is written.
+    pub length: Option<Duration>,
+    /// The time since bytes last moved, or since its end.
+    pub idle: Duration,
+}
+
+impl UploadPace {
+    /// The pace of each save. It ends with its slowest rank, and advances while any rank does.
+    pub fn of_saves<'a>(ranks: impl Iterator<Item = &'a Self>) -> BTreeMap<SaveKey, Self> {
+        let mut saves = BTreeMap::new();
+        for rank in ranks {
+            let all: &mut Self = saves.entry(rank.save).or_insert(*rank);
+            all.is_running |= rank.is_running;
+            all.unwritten = all.unwritten.max(rank.unwritten);
+            all.length = all.length.zip(rank.length).map(|(all, own)| all.max(own));
+            all.idle = all.idle.min(rank.idle);
+        }
+        saves
+    }
 }
 
 /// The checksums of a job that also ends with SHA-256 digests.
@@ -110,7 +142,7 @@ impl Heartbeat {
             report,
             machine: None,
             preempted: false,
-            is_out_of_time: false,
+            time_left: None,
             validation: None,
             health: Vec::new(),
             failures: Vec::new(),
@@ -134,6 +166,7 @@ impl Heartbeat {
             offer: None,
             probe_time: None,
             uploads: Vec::new(),
+            upload_paces: Vec::new(),
             checks_loads: false,
         }
     }

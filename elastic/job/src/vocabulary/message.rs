@@ -305,4 +305,6 @@ pub enum FromWorker {
     ReadStall(Duration),
     /// How long a validation took. Comes before its [`Self::Validated`] or [`Self::Finished`].
     ValidationTime(Duration),
+    /// Bytes of its running write have moved. This percentage of it has not begun.
+    Unwritten(u32),
 }

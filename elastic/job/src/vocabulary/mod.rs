@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 pub use command::{Command, NewPlan};
 pub use event::Event;
-pub use heartbeat::{FinalChecksums, Heartbeat, SaveKey, Upload};
+pub use heartbeat::{FinalChecksums, Heartbeat, SaveKey, Upload, UploadPace};
 pub use message::{AgentMessage, Assignment, Frame, FromWorker, ToWorker};
 
 use crate::{entry::Entry, planner::Effect, replicated::StateMachine, unstable::JobState};

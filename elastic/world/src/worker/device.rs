@@ -128,6 +128,15 @@ impl World {
         }
     }
 
+    /// Changes while the worker's upload advances.
+    pub(super) fn write_count(&self, w: usize) -> u64 {
+        let device = &self.workers[w].device;
+        let is_uploading = matches!(device.writes.last(), Some((_, WriteState::Running)))
+            && self.now >= self.nodes[self.workers[w].node].folder_hangs_until
+            && !device.is_hung();
+        if is_uploading { self.now } else { 0 }
+    }
+
     pub(super) fn run(&mut self, w: usize, operation: Operation) {
         self.workers[w].device.adopts =
             matches!(operation, Operation::StartBackend) && self.adopts_background(w);

@@ -200,7 +200,8 @@ impl World {
                 }
                 let device = &self.workers[w].device;
                 let left = 100 * device.writes_until.saturating_sub(self.now);
-                self.drive(w, Input::Unwritten((left / device.write_time.max(1)) as u32));
+                let percent = (left / device.write_time.max(1)) as u32;
+                self.drive(w, Input::Unwritten(percent, self.write_count(w)));
                 self.drive(w, Input::ReadStall(self.read_stall(w)));
                 self.drive(w, Input::Sample(self.sample(w)));
                 let interval = (self.timeouts.beat * BEATS_PER_SAMPLE).as_micros() as Micros;

@@ -187,6 +187,8 @@ impl Object for Opened {
 /// Bytes after which the disk begins to write: by itself it would only when the
 /// file is synced, and stand still before.
 const SEND: u64 = 16 << 20;
+/// A sync shows no progress. One after every so many bytes keeps a slow disk from looking stalled.
+const SYNC: u64 = 256 << 20;
 
 struct Written {
     file: File,
@@ -199,8 +201,12 @@ impl Upload for Written {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         fault::before_write()?;
         self.file.write_all(bytes)?;
-        super::count_transfer(bytes.len());
+        super::count_write(bytes.len());
+        let before = self.at;
         self.at += bytes.len() as u64;
+        if self.at / SYNC > before / SYNC {
+            self.file.sync_data()?;
+        }
         let unsent = NonZeroU64::new(self.at - self.sent);
         if unsent.is_some_and(|unsent| unsent.get() >= SEND) {
             // Linux then writes the range and does not wait for it. Where that is not

@@ -48,6 +48,7 @@ pub use remote::{Remote, outlast_outages, take_outage};
 use stall::Reading;
 
 static TRANSFERRED: AtomicU64 = AtomicU64::new(0);
+static WRITTEN: AtomicU64 = AtomicU64::new(0);
 
 /// Bytes that this process has read from and written to folders and buckets. A watchdog can tell
 /// a slow load or save from a hung one by it. A retried request counts as one byte, and so does each
@@ -92,6 +93,16 @@ pub fn retry_read<T>(mut read: impl FnMut() -> io::Result<T>) -> io::Result<T> {
 
 fn count_transfer(bytes: usize) {
     TRANSFERRED.fetch_add(bytes as u64, Ordering::Relaxed);
+}
+
+/// Unlike [`bytes_transferred`], it counts neither reads nor retried requests.
+pub(crate) fn write_count() -> u64 {
+    WRITTEN.load(Ordering::Relaxed)
+}
+
+fn count_write(bytes: usize) {
+    count_transfer(bytes);
+    WRITTEN.fetch_add(bytes as u64, Ordering::Relaxed);
 }
 
 /// A tree of files. Keys are relative, with `/` between their parts and

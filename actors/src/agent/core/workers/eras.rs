@@ -95,6 +95,7 @@ impl Worker {
             | FromWorker::SlowLink(_)
             | FromWorker::SaveInterrupted(..)
             | FromWorker::Upload(_)
+            | FromWorker::Unwritten(_)
             | FromWorker::ChecksLoads
             | FromWorker::ReadStall(_)
             | FromWorker::Failed(..) => true,

@@ -9,6 +9,7 @@ use job::{
     unstable::{FromWorker, supervised::record_message},
 };
 
+use super::transfers::ShardWrite;
 use super::{Context, ShardIndex, Workers};
 use crate::agent::{
     core::{
@@ -69,7 +70,12 @@ impl Workers {
             FromWorker::ProbesLinks => worker.probes_links = true,
             FromWorker::ChecksLoads => worker.checks_loads = true,
             FromWorker::ReadStall(time) => worker.read_stall = time,
-            FromWorker::Upload(upload) => worker.upload = Some(upload),
+            FromWorker::Upload(upload) => {
+                worker.upload = Some(ShardWrite::new(upload, worker.upload.take(), cx.now()))
+            }
+            FromWorker::Unwritten(percent) => {
+                worker.upload.iter_mut().for_each(|write| write.advance(percent, cx.now()))
+            }
             FromWorker::ConnectedInBackground(took) => {
                 tracing::info!(?took, "communicators were created in the background");
                 self.pace.on_connected_in_background(took);

@@ -17,7 +17,7 @@ use object_store::client::{HttpError, HttpRequest, HttpResponse};
 use object_store::{Error, GetResult, PutPayload, PutPayloadMut};
 
 use super::limit::Limit;
-use crate::storage::{bytes_transferred, count_transfer, stall};
+use crate::storage::{bytes_transferred, count_transfer, count_write, stall};
 
 /// The HTTP client sends the chunks that it has taken even after the request is dropped.
 const CHUNK: usize = 64 << 10;
@@ -79,7 +79,11 @@ pub(super) async fn watch<T>(
         }
         if has_moved {
             silence = Duration::ZERO;
-            count_transfer(1);
+            if limit.payload.is_some() {
+                count_write(1)
+            } else {
+                count_transfer(1)
+            }
             LINK.fetch_add(1, Ordering::Relaxed);
         }
         let link_before = std::mem::replace(&mut link, LINK.load(Ordering::Relaxed));
@@ -118,6 +122,7 @@ pub(super) async fn await_body(response: &mut HttpResponse) -> Result<(), HttpEr
         body.extend_from_slice(&frame);
         count += 1;
         let is_alive = u64::from(count <= MAX_KEEP_ALIVES);
+        count_write(is_alive as usize);
         let _ = ATTEMPT.try_with(|it| it.received.fetch_add(is_alive, Ordering::Relaxed));
     }
     *response.body_mut() = body.into();

@@ -10,7 +10,7 @@ use super::Key;
 use super::limit::{COMPLETION, Limit, SHORT};
 use super::progress::append;
 use super::retry::Window;
-use crate::storage::{Upload, count_transfer};
+use crate::storage::{Upload, count_write};
 
 /// Parts in flight, besides the one that is being filled.
 const IN_FLIGHT: usize = 4;
@@ -78,7 +78,7 @@ impl Upload for Multipart {
             let size = part_size(self.next_index());
             let (now, later) = bytes.split_at(bytes.len().min(size - self.buffer.content_length()));
             append(&mut self.buffer, now);
-            count_transfer(now.len());
+            count_write(now.len());
             bytes = later;
             if self.buffer.content_length() == size {
                 self.send_part()?;
