@@ -96,6 +96,13 @@ CASES = {
         "transformers== peft== datasets== trl== torch==2.11.0",
         "peft unpinned",
     ),
+    "an older major version than the fleet's": (
+        NEWER,
+        "transformers<5",
+        {"earlier": "transformers==5.27.1\ndatasets==5.2.0\n"},
+        "transformers== datasets==",
+        "datasets unpinned, not 5.2.0",
+    ),
     "an older user of torch": (
         {"bitsandbytes": ("0.50.2", "torch>=2.3,<3")},
         "bitsandbytes==0.39.0",

@@ -175,7 +175,9 @@ class Choice:
             return []
         if version := exact(self.required[name]):
             return [Version(version.public)]
-        versions = [self.earlier.get(name)]
+        versions: list[Version | None] = []
+        if self.fits_transformers(name, self.earlier.get("transformers")):
+            versions.append(self.earlier.get(name))
         if self.fits_transformers(name, self.local("transformers")):
             versions.append(self.local(name))
         if self.fits_transformers(name, Version(TESTED["transformers"])):
