@@ -324,8 +324,11 @@ impl Description {
 
     /// The source's files replace those in `files`, except for a tokenizer with further tokens.
     fn add_source_files(&self, files: &mut Assets, mut source: Assets) {
-        let is_own = |name: &String| name.starts_with("tokenizer") && files.contains_key(name);
-        source.retain(|name, _| !(self.has_own_tokens && is_own(name)));
+        if self.has_own_tokens && files.contains_key("tokenizer_config.json") {
+            // transformers would let the source's lists of tokens override the script's.
+            let lists = ["special_tokens_map.json", "added_tokens.json"];
+            source.retain(|name, _| !name.starts_with("tokenizer") && !lists.contains(&&**name));
+        }
         files.extend(source);
     }
 
