@@ -79,7 +79,8 @@ pub(super) async fn watch<T>(
         }
         if has_moved {
             silence = Duration::ZERO;
-            if limit.payload.is_some() {
+            // Each attempt first fills the socket's buffers, even if the store reads nothing.
+            if limit.payload.is_some() && elapsed > QUIET {
                 count_write(1)
             } else {
                 count_transfer(1)
