@@ -124,6 +124,8 @@ fn stop_3_replacements_of_another_size_get_all_stages() {
 #[test]
 fn stop_3_the_last_save_replaces_an_upload_that_would_make_it_late() {
     check(scenario, [188]);
+    // Here a handover would slow the last save down, so the older upload must go on.
+    check_without_excuses(scenario, 730_210);
 }
 
 /// Drains the node `seed` 10 s into the upload of step 10, which takes a minute.

@@ -7,7 +7,11 @@ use crate::{
     Generation, NodeId, Step,
     deadlines::PlannerDeadline,
     plan::{Plan, Purpose},
-    planner::{Limits, checkpoints, progress, ranks::workers_of_plan, view::View},
+    planner::{
+        Limits, checkpoints, progress,
+        ranks::{is_leaving, workers_of_plan},
+        view::View,
+    },
     report::WorkerState,
     unstable::{JobState, SaveKey, UploadPace},
 };
@@ -72,7 +76,9 @@ fn replaced_by_last_save(state: &JobState, view: &View, saves: &Saves) -> Option
     let wait = length * f64::from(pace.unwritten) / 100.0;
     // Fewer ranks take longer. More may be no faster, since they share their links and the bucket.
     let shrinkage = f64::from(saves.parts.get(&save)?.ranks) / state.sealed_members.len() as f64;
-    let own = length * shrinkage.max(1.0);
+    // If a node stays, a handover to it takes half of each link.
+    let all_leave = state.live_nodes().all(|(name, _)| is_leaving(state, name));
+    let own = length * shrinkage.max(1.0) * if all_leave { 1.0 } else { 2.0 };
     let is_late = pace.unwritten >= NEARLY_WRITTEN && (wait + own) * CAUTION > left;
     (is_late && own * CAUTION < left).then_some(save)
 }
