@@ -25,9 +25,11 @@ struct Search<'a> {
     holders: Vec<Member>,
 }
 
+type Candidate = fn(&Search) -> Option<Vec<Member>>;
+
 /// The meshes that may save, the best first. Each is `None` unless it holds the state, and can
 /// write it or hand it over to ranks that can.
-const CANDIDATES: &[fn(&Search) -> Option<Vec<Member>>] = &[
+const CANDIDATES: &[Candidate] = &[
     before_failed_transfer,
     holders_that_all_write,
     only_writers,
