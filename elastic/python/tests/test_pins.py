@@ -103,6 +103,13 @@ CASES = {
         "transformers== datasets==",
         "datasets unpinned, not 5.2.0",
     ),
+    "a later patch than the fleet's": (
+        NEWER,
+        "transformers~=5.27.1",
+        {"earlier": "transformers==5.27.0\ndatasets==5.1.0\n"},
+        "datasets==5.1.0",
+        "transformers",
+    ),
     "an older user of torch": (
         {"bitsandbytes": ("0.50.2", "torch>=2.3,<3")},
         "bitsandbytes==0.39.0",

@@ -166,8 +166,9 @@ class Choice:
         if name not in FOLLOW_TRANSFORMERS or not tried:
             return True
         required = self.required["transformers"]
-        minors = [Version(f"{tried.major + it // 100}.{it % 100}") for it in range(200)]
-        versions = [exact(required), tried, *minors]
+        minors = [f"{tried.major + it // 100}.{it % 100}" for it in range(200)]
+        later = [Version(f"{minor}.{patch}") for minor in minors for patch in range(20)]
+        versions = [exact(required), tried, *later]
         return any(it and it.major >= tried.major and it in required for it in versions)
 
     def candidates(self, name: str) -> list[Version]:
