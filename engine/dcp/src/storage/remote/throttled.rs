@@ -23,6 +23,8 @@ pub(super) struct State {
     pub(super) bytes: u64,
     /// While this is set, the connection that reaches so many `bytes` stands still.
     pub(super) stall_at: Option<u64>,
+    /// While this is set, no body of a request is read.
+    pub(super) hangs: bool,
     /// The download that reaches so many `bytes` is cut off.
     pub(super) reset_at: Option<u64>,
     /// The number of requests that were answered.
@@ -32,7 +34,7 @@ pub(super) struct State {
     pub(super) objects: BTreeMap<String, Vec<u8>>,
     parts: BTreeMap<(String, u32), Vec<u8>>,
     busy_until: Option<Instant>,
-    connections: usize,
+    pub(super) connections: usize,
 }
 
 #[derive(Clone)]
@@ -98,6 +100,7 @@ impl Bucket {
     fn serve(&self, mut stream: &TcpStream) -> io::Result<()> {
         let (mut reader, mut head) = (BufReader::new(stream), String::new());
         while reader.read_line(&mut head)? > 2 {}
+        self.wait_until(|state| !state.hangs);
         let mut body = vec![0; between(&head, "content-length: ", "\r").parse().unwrap_or(0)];
         for packet in body.chunks_mut(PACKET) {
             reader.read_exact(packet)?;

@@ -7,7 +7,7 @@ use std::thread::spawn;
 use std::time::Duration;
 
 use super::throttled::Bucket;
-use crate::storage::{Dir, bytes_transferred, stall::read_stall, take_outage};
+use crate::storage::{Dir, bytes_transferred, stall::read_stall, take_outage, write_count};
 use crate::{Checkpoint, Dtype, Error, Region, ShardIndex, ShardWriter, write_index};
 
 const MB: u64 = 1_000_000;
@@ -114,6 +114,22 @@ fn xfer_1_a_stalled_upload_is_repeated_and_sends_no_more() {
     println!("the abandoned attempt sent {abandoned} bytes");
     assert!(abandoned <= MB + buffers(), "the abandoned attempt sent {abandoned} bytes");
     file.check(&dir).unwrap();
+}
+
+#[test]
+fn stop_5_attempts_that_a_bucket_never_reads_are_no_progress() {
+    if ran_in_own_process() {
+        return;
+    }
+    let (bucket, dir) = Bucket::start();
+    bucket.state().hangs = true;
+    let saving = spawn(move || save(&dir, 0, 16 * MB));
+    bucket.wait_until(|state| state.connections >= 1);
+    let before = write_count();
+    bucket.wait_until(|state| state.connections >= 3);
+    assert_eq!(write_count(), before);
+    bucket.state().hangs = false;
+    saving.join().unwrap().unwrap();
 }
 
 #[test]
