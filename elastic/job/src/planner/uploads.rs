@@ -8,7 +8,7 @@ use crate::{
     deadlines::PlannerDeadline,
     plan::{Plan, Purpose},
     planner::{
-        Limits, checkpoints, progress,
+        Limits, checkpoints, holdings, progress,
         ranks::{is_leaving, workers_of_plan},
         view::View,
     },
@@ -28,7 +28,8 @@ pub(super) fn needed_nodes<'a>(
     view: &'a View,
     limits: &Limits,
 ) -> BTreeSet<&'a NodeId> {
-    let (saves, paces) = (Saves::new(state, view), paces(view));
+    let saves = Saves::new(state, view);
+    let paces = paces(view);
     // Without a deadline, nothing else would end the wait for a save that stands still.
     let has_deadline = |name| view.heartbeat(name).is_some_and(|beat| beat.time_left.is_some());
     let mut needed = BTreeSet::new();
@@ -78,7 +79,9 @@ fn replaced_by_last_save(state: &JobState, view: &View, saves: &Saves) -> Option
     let shrinkage = f64::from(saves.parts.get(&save)?.ranks) / state.sealed_members.len() as f64;
     // If a node stays, a handover to it takes half of each link.
     let all_leave = state.live_nodes().all(|(name, _)| is_leaving(state, name));
-    let own = length * shrinkage.max(1.0) * if all_leave { 1.0 } else { 2.0 };
+    let reports_shards = |worker| !holdings::of(state, view, worker).shards.is_empty();
+    let may_hand_over = !all_leave && state.sealed_members.iter().all(reports_shards);
+    let own = length * shrinkage.max(1.0) * if may_hand_over { 2.0 } else { 1.0 };
     let is_late = pace.unwritten >= NEARLY_WRITTEN && (wait + own) * CAUTION > left;
     (is_late && own * CAUTION < left).then_some(save)
 }
