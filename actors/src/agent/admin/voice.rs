@@ -85,7 +85,9 @@ fn drain(job: &JobState, node: NodeId) -> Result<(io::Request, String), Response
             "node {node} is not a live member; the live members are: {live}"
         )));
     };
-    let answer = format!("node {node} will leave after the step in progress");
+    let answer = format!(
+        "node {node} will leave after the step in progress, and after any save that it has begun"
+    );
     Ok((io::Request::Drain(node, known.incarnation), answer))
 }
 
