@@ -326,8 +326,10 @@ impl Description {
     fn add_source_files(&self, files: &mut Assets, mut source: Assets) {
         if self.has_own_tokens && files.contains_key("tokenizer_config.json") {
             // transformers would let the source's lists of tokens override the script's.
-            let lists = ["special_tokens_map.json", "added_tokens.json"];
-            source.retain(|name, _| !name.starts_with("tokenizer") && !lists.contains(&&**name));
+            let lists = ["tokenizer", "tokenizer_config", "special_tokens_map", "added_tokens"];
+            for name in lists {
+                source.remove(&format!("{name}.json"));
+            }
         }
         files.extend(source);
     }
@@ -351,14 +353,15 @@ impl Description {
     fn changes(&self, model: &Model, saved: &dyn Source) -> Result<BTreeMap<String, Tensor>> {
         let [is_frozen, is_tied] = [&self.frozen, &self.tied].map(|it| published::selector(it));
         let all = BTreeMap::from_iter(saved.tensors().into_iter().map(|it| (it.fqn.clone(), it)));
-        let (mut tensors, mut others) = (BTreeMap::new(), all.clone());
-        for (name, key) in
-            self.layout.tensors.iter().filter_map(|(name, it)| Some((name, it.key.as_ref()?)))
-        {
+        let mut tensors = BTreeMap::new();
+        // Besides its adapter, such a model has only the tensors that its layout lists.
+        let mut others = if self.adapter.is_some() { BTreeMap::new() } else { all.clone() };
+        for (name, loaded) in &self.layout.tensors {
+            let Some(key) = &loaded.key else { continue };
             tensors.extend(all.get(key).map(|it| (name.clone(), it.clone())));
             others.remove(key);
         }
-        for (key, tensor) in others.into_iter().filter(|_| self.adapter.is_none()) {
+        for (key, tensor) in others {
             let name = key.strip_prefix(&self.prefix).unwrap_or(&key);
             // Without its layout, a frozen tensor may only seem to differ from the stored one.
             let is_wanted = !is_tied(name) && (self.has_stored_names || !is_frozen(name));
@@ -393,7 +396,9 @@ impl Description {
         let given = given.context("--hf-assets-path")?;
         let is_checked = self.adapter.is_some() && !self.samples.is_empty();
         let is_resized = self.changed.iter().any(|key| key == "vocab_size");
-        if let Some(Ok(opened)) = given.clone().filter(|_| is_checked || is_resized).map(open) {
+        if (is_checked || is_resized)
+            && let Some(Ok(opened)) = given.clone().map(open)
+        {
             return Ok(opened);
         }
         let opened = match (self.locate(Files::Everything).and_then(open), given) {
@@ -452,7 +457,8 @@ impl Description {
             files.insert(CONFIG_FILE.into(), hub::pretty(&config));
         }
         self.add_prompt_format(&mut files);
-        let (weights, files) = (model.tensors(to.dtype)?, with_last(files, CONFIG_FILE));
+        let weights = model.tensors(to.dtype)?;
+        let files = with_last(files, CONFIG_FILE);
         Ok(to_safetensors_folder(&weights, to.folder, to.shard_bytes, &files, progress)?)
     }
 

@@ -411,14 +411,17 @@ def test_a_job_records_its_configuration_and_the_checksums_of_its_frozen_weights
 
 ADDS_TOKENS = """
 import elastic, transformers
-model = transformers.AutoModelForCausalLM.from_pretrained("model")
+source = elastic.Pretrained("model")
+model = source.load()
 tokenizer = transformers.AutoTokenizer.from_pretrained("model")
 tokenizer.add_special_tokens({"pad_token": "<yes>"})
 examples = elastic.read_examples("data.jsonl", tokenizer)
 arguments = transformers.TrainingArguments("out", max_steps=1, per_device_train_batch_size=1)
 trainer = elastic.hf(transformers.Trainer, devices=1)
-trainer(model, arguments, train_dataset=examples, processing_class=tokenizer).train()
+trainer = trainer(model, arguments, train_dataset=examples, processing_class=tokenizer)
+trainer.train()
 tokenizer.save_pretrained("own")
+source.save(trainer, "result")
 """
 
 
@@ -426,7 +429,10 @@ def test_campaign_an_export_says_that_it_lacks_the_scripts_tokens():
     write_other_model("olmo2")
     write_records()
     Path("train.py").write_text(ADDS_TOKENS)
+    eos = transformers.AutoTokenizer.from_pretrained("model").eos_token
+    Path("model/special_tokens_map.json").write_text(json.dumps({"pad_token": eos}))
     run(1, "train.py").finish()
+    assert transformers.AutoTokenizer.from_pretrained("result").pad_token == "<yes>"
     assert "lacks the tokens that the script has added" in elastic("ckpt to-hf outputs first")
     assert "warning" not in elastic("ckpt to-hf outputs second --hf-assets-path own")
     assert len(transformers.AutoTokenizer.from_pretrained("second").tokenize("<yes>")) == 1
