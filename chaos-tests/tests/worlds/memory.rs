@@ -119,44 +119,44 @@ fn mem_1_the_replicas_of_a_rank_whose_update_fails_save_first() {
     }
 }
 
+/// Three training nodes, whose next resharding runs out of memory.
+fn job_that_cannot_reshard(seed: u64) -> Script {
+    let sharding = [Sharding::Zero3, Sharding::Replicated][seed as usize % 2];
+    let mut job = Script::new(seed, Settings { max_nodes: 4, ..endless(3, sharding) });
+    job.until(|job| job.mesh().len() == 3);
+    job.train(3);
+    let fault = MemoryFault { phase: Phase::Resharding, retreats: 0, is_hopeless: true };
+    (0..3).for_each(|node| job.world.set_memory_fault(node, fault));
+    job
+}
+
+/// The step of the next checkpoint, or 0 if a node is evicted first.
+fn saved_before_eviction(job: &mut Script) -> u64 {
+    job.event(|event| match event {
+        Event::CheckpointCommitted { step, .. } => Some(step.0),
+        Event::NodeEvicted { .. } => Some(0),
+        _ => None,
+    })
+}
+
 #[test]
 fn mem_1_ranks_that_cannot_reshard_save_their_old_shards() {
     for seed in seeds(0..20) {
-        let sharding = [Sharding::Zero3, Sharding::Replicated][seed as usize % 2];
-        let mut job = Script::new(seed, Settings { max_nodes: 4, ..endless(3, sharding) });
-        job.until(|job| job.mesh().len() == 3);
-        job.train(3);
-        let fault = MemoryFault { phase: Phase::Resharding, retreats: 0, is_hopeless: true };
-        (0..3).for_each(|node| job.world.set_memory_fault(node, fault));
+        let mut job = job_that_cannot_reshard(seed);
         job.world.add_node();
-        let saved = job.event(|event| match event {
-            Event::CheckpointCommitted { step, .. } => Some(step.0),
-            Event::NodeEvicted { .. } => Some(0),
-            _ => None,
-        });
-        assert_eq!(saved, job.applied, "seed={seed}");
+        assert_eq!(saved_before_eviction(&mut job), job.applied, "seed={seed}");
     }
 }
 
 #[test]
 fn mem_1_a_job_that_is_stopped_during_a_failed_resharding_saves_its_old_shards() {
     for seed in seeds(0..10) {
-        let sharding = [Sharding::Zero3, Sharding::Replicated][seed as usize % 2];
-        let mut job = Script::new(seed, Settings { max_nodes: 4, ..endless(3, sharding) });
-        job.until(|job| job.mesh().len() == 3);
-        job.train(3);
-        let fault = MemoryFault { phase: Phase::Resharding, retreats: 0, is_hopeless: true };
-        (0..3).for_each(|node| job.world.set_memory_fault(node, fault));
+        let mut job = job_that_cannot_reshard(seed);
         job.world.set_exact_length(Phase::Resharding, 5 * SECOND);
         job.world.add_node();
         job.seal();
         job.world.stop_job(0);
-        let saved = job.event(|event| match event {
-            Event::CheckpointCommitted { step, .. } => Some(step.0),
-            Event::NodeEvicted { .. } => Some(0),
-            _ => None,
-        });
-        assert_eq!(saved, job.applied, "seed={seed}");
+        assert_eq!(saved_before_eviction(&mut job), job.applied, "seed={seed}");
     }
 }
 

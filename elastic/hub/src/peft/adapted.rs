@@ -163,11 +163,14 @@ impl Changes {
         };
         let product = [b.shape[0], a.shape[1]];
         let mut kinds = vec![("down_proj", [dim, hidden])];
-        for name in ["gate_up_proj", "up_proj", "gate_proj"].into_iter().filter(|_| is_published) {
-            let shape = self.find(&weight(name)).ok().and_then(|it| it.0.shape.last_chunk());
-            kinds.extend(shape.map(|shape| (name, *shape)));
+        if is_published {
+            for name in ["gate_up_proj", "up_proj", "gate_proj"] {
+                let shape = self.find(&weight(name)).ok().and_then(|it| it.0.shape.last_chunk());
+                kinds.extend(shape.map(|shape| (name, *shape)));
+            }
+        } else {
+            kinds.push(("gate_up_proj", [2 * hidden, dim]));
         }
-        kinds.extend((!is_published).then_some(("gate_up_proj", [2 * hidden, dim])));
         let fitting = |is_transposed: bool| {
             let shape = if is_transposed { [product[1], product[0]] } else { product };
             let all = kinds.iter().filter(|(_, expected)| *expected == shape);
@@ -184,7 +187,7 @@ impl Changes {
             found.retain(|it| settings.lists("target_parameters", &format!("{module}.{}", it.0)));
             ensure!(found.len() == 1, "fits several weights of the experts: {USE_PEFT}");
         }
-        let found = found.pop().filter(|_| a.shape[0].is_multiple_of(count));
+        let found = if a.shape[0].is_multiple_of(count) { found.pop() } else { None };
         let Some((parameter, [rows, columns], is_transposed)) = found else {
             bail!(
                 "has factors of the shapes {:?} and {:?}, which do not fit {count} experts with a \

@@ -176,7 +176,8 @@ pub(super) fn merge_by_name(mut model: Model, folder: &Path) -> Result<Model> {
     let mut settings = Settings::parse(&assets::read_file(&folder.join(CONFIG_FILE))?)?;
     let open = || WeightFiles::open(&[folder.join(weights_file(folder))]);
     let file = Rc::new(open()?);
-    let (mut modules, mut whole) = (BTreeMap::<String, Parts>::new(), BTreeMap::new());
+    let mut modules = BTreeMap::<String, Parts>::new();
+    let mut whole = BTreeMap::new();
     for tensor in file.tensors() {
         match keys::split(&tensor.fqn) {
             Some((name, Part::Whole)) if keys::WRAPPED.iter().any(|it| name.contains(it)) => {}
@@ -252,7 +253,8 @@ fn guess_ties<'a>(
     model: &Model,
     mut changed: impl Iterator<Item = &'a String> + Clone,
 ) -> Result<BTreeMap<String, String>> {
-    let (config, tensors) = (&model.config, model.by_name());
+    let config = &model.config;
+    let tensors = model.by_name();
     let flags = [config, &config["text_config"]].map(|it| it["tie_word_embeddings"].as_bool());
     let head = tensors.keys().find(|name| keys::is_head(name) && name.ends_with(".weight"));
     let is_declared = flags.contains(&Some(true));
@@ -262,8 +264,10 @@ fn guess_ties<'a>(
             || ["w", "shared"].contains(&last)
             || last.contains("embed") && !last.contains("proj")
     };
-    let name = changed.clone().find(may_be_tied).filter(|_| is_declared || head.is_none());
-    let Some(name) = name else { return Ok(BTreeMap::new()) };
+    let Some(name) = changed.clone().find(may_be_tied) else { return Ok(BTreeMap::new()) };
+    if head.is_some() && !is_declared {
+        return Ok(BTreeMap::new());
+    }
     let embeddings = Vec::from_iter(tensors.keys().filter(|name| keys::is_embedding(name)));
     let is_usual = |name| ["embed_tokens", "wte"].contains(&keys::last_part(name));
     let is_other = OTHER_TIES.iter().any(|kind| config["model_type"] == *kind)

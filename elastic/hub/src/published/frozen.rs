@@ -150,7 +150,8 @@ fn checksum(
     [via, to]: [Dtype; 2],
     zeros: &[u64],
 ) -> Result<String> {
-    let (mut factors, mut shake) = ([0; BLOCK], Shake::v128());
+    let mut factors = [0; BLOCK];
+    let mut shake = Shake::v128();
     shake.update(b"frozen");
     shake.finalize(&mut factors);
     let mut hash = Sha256::new_with_prefix(format!("torch.{} {:?}", to.torch_name(), tensor.shape));

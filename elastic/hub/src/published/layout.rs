@@ -71,7 +71,7 @@ impl Loaded {
             loaded.sizes.splice(..0, (sizes.len() < self.shape.len()).then_some(1));
             let is_transposed = is_transposed && sizes.len() > 1 && swap_last(&mut loaded.sizes);
             let own = Region { offsets, sizes };
-            let count = self.shape.first().filter(|_| name.contains('*')).map_or(1, |it| *it);
+            let count = if name.contains('*') { *self.shape.first().unwrap_or(&1) } else { 1 };
             let fits = own.fits(&shape) && loaded.fits(&self.shape) && count <= MAX_EXPERTS;
             ensure!(fits, "the description of {} is invalid", name.escape_debug());
             for index in 0..count {
@@ -135,9 +135,12 @@ impl Model {
     ) -> Result<Self> {
         let files = self.by_name();
         let names = Names::new(files.keys());
-        let (mut tensors, mut used, mut unknown) = (Vec::new(), BTreeSet::new(), None);
+        let mut tensors = Vec::new();
+        let mut used = BTreeSet::new();
+        let mut unknown = None;
         for (name, it) in loaded {
-            let (mut places, mut origins) = (it.places()?, Vec::new());
+            let mut places = it.places()?;
+            let mut origins = Vec::new();
             for (own, shape, block) in &mut places {
                 let Some(stored) = names.find(own).map(|name| &files[name]) else { continue };
                 own.clone_from(&stored.fqn);
@@ -149,8 +152,9 @@ impl Model {
                     && swap_last(&mut turned)
                     && turned == stored.shape
                 {
-                    (block.own, block.is_transposed, *shape) =
-                        (Region::whole(&turned), true, turned);
+                    block.own = Region::whole(&turned);
+                    block.is_transposed = true;
+                    *shape = turned;
                 }
                 if *shape == stored.shape {
                     let within = Some(block.reversed());
@@ -163,7 +167,9 @@ impl Model {
                 let tensor = named(name, if is_mixed { Dtype::F32 } else { dtype }, &it.shape);
                 tensors.extend(origins.into_iter().map(|origin| (tensor.clone(), origin)));
             } else if places.is_empty() || !(it.is_new || ties.contains_key(name)) {
-                unknown = unknown.or(it.key.as_ref().filter(|_| names.find(name).is_none()));
+                if names.find(name).is_none() {
+                    unknown = unknown.or(it.key.as_ref());
+                }
                 continue;
             }
             used.extend(places.iter().map(|place| place.0.clone()).chain([name.clone()]));
@@ -178,7 +184,8 @@ impl Model {
 
     /// The tensors under their stored names, and where they are in the loaded ones.
     pub(super) fn stored(&self) -> Result<Vec<(Tensor, Origin)>> {
-        let (mut all, mut lacking) = (Vec::new(), BTreeMap::new());
+        let mut all = Vec::new();
+        let mut lacking = BTreeMap::new();
         for loaded in self.weights.tensors() {
             let Some((_, places)) = self.places.get(&loaded.fqn) else {
                 all.push(whole(loaded));

@@ -145,7 +145,8 @@ impl Model {
         tensors: BTreeMap<String, Tensor>,
         is_trained: impl Fn(&str) -> bool,
     ) -> Result<BTreeMap<String, Tensor>> {
-        let (own, mut changes) = (self.by_name(), BTreeMap::new());
+        let own = self.by_name();
+        let mut changes = BTreeMap::new();
         let names = Names::new(own.keys());
         for (name, tensor) in tensors.into_iter().filter(|(name, _)| !self.is_alias(name)) {
             let is_changed = match names.find(&name) {
@@ -213,11 +214,12 @@ impl Model {
         let tensors = self.by_name();
         let ties = self.ties.replace(BTreeMap::new()).unwrap_or_default();
         let copy = |(to, from): (&String, &String)| {
-            let stored = tensors.get(from).filter(|_| !tensors.contains_key(to))?;
+            let stored = tensors.get(from)?;
             Some((named(to, stored.dtype, &stored.shape), whole(stored.clone()).1))
         };
         // The files may have either name.
-        let copies = ties.iter().flat_map(|(a, b)| [(a, b), (b, a)]).filter_map(copy);
+        let pairs = ties.iter().flat_map(|(a, b)| [(a, b), (b, a)]);
+        let copies = pairs.filter(|(to, _)| !tensors.contains_key(*to)).filter_map(copy);
         let all = tensors.values().cloned().map(whole).chain(copies);
         Self { weights: Box::new(Composed::new(vec![self.weights], all)), is_untied: true, ..self }
     }
@@ -240,8 +242,8 @@ impl Model {
             // Rounding the expert bias would change the routing.
             let is_cast = is_float(own.unwrap_or(tensor.dtype))
                 && !tensor.fqn.ends_with(".e_score_correction_bias");
-            tensor.dtype =
-                dtype.or(own).or(usual).filter(|_| is_cast).or(own).unwrap_or(tensor.dtype);
+            let wanted = if is_cast { dtype.or(own).or(usual) } else { own };
+            tensor.dtype = wanted.unwrap_or(tensor.dtype);
         }
         Ok(Composed::new(vec![self.weights], tensors))
     }

@@ -93,7 +93,8 @@ fn holders_and_standbys_that_write(search: &Search) -> Option<Vec<Member>> {
     if has_writer(state, holders) {
         return None;
     }
-    let (writers, ready) = (all_writers(state, view), pool::ready(state, view));
+    let writers = all_writers(state, view);
+    let ready = pool::ready(state, view);
     let nodes = writers.iter().map(|member| &member.worker.node).collect();
     with_newcomers(state, view, holders, &ready, &nodes).or_else(|| Some(holders.clone()))
 }
@@ -149,8 +150,8 @@ fn holders(state: &JobState, view: &View) -> Vec<Member> {
     if state.sealed_to_save || !progress::is_transferring(state, view) {
         return current.to_vec();
     }
-    let (is_member, is_current) =
-        (among(workers_of_plan(state)), holdings::is_current(state, view));
+    let is_member = among(workers_of_plan(state));
+    let is_current = holdings::is_current(state, view);
     let was_just_dropped = |worker: &WorkerRef| {
         let row = holdings::of(state, view, worker);
         is_leaving(state, &worker.node) && row.step().is_some() && is_current(&row)

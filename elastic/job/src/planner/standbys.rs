@@ -70,8 +70,8 @@ pub(crate) fn notes(
     view: &View,
     with_hints: bool,
 ) -> Option<(Option<String>, Vec<String>)> {
-    let is_measured = view.pricing.step_seconds(state.generation()).is_some();
-    let (costs, given) = view.pricing.calibrated().filter(|_| is_measured)?;
+    view.pricing.step_seconds(state.generation())?; // The notes wait for a measured step.
+    let (costs, given) = view.pricing.calibrated()?;
     let mesh = state.mesh();
     let per_node = costs.machine.ranks;
     let most =

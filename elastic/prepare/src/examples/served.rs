@@ -62,8 +62,8 @@ impl Server<'_> {
             let other = self.render(&with_answer(messages, ANSWER), None, NO_PROMPT)?;
             start = shared_bytes(&other.text, &full.text);
         }
-        let (text, blocks) = (full.text.clone(), full.responses.clone());
-        let written = Answered { text, start, blocks, is_merged: false };
+        let blocks = full.responses.clone();
+        let written = Answered { text: full.text.clone(), start, blocks, is_merged: false };
 
         let thought = thought(turn);
         let reasons = |it: &Answered| !thought.is_empty() && appears(thought, &it.text[it.start..]);
@@ -104,7 +104,8 @@ impl Server<'_> {
                 full.text.ends_with(&answer).then_some(answer.len())?
             }
         };
-        let (from, start) = (full.text.len() - answer_bytes, prompt.len());
+        let from = full.text.len() - answer_bytes;
+        let start = prompt.len();
         let text = [prompt, &full.text[from..]].concat();
         let moved = |at: usize| start + at.saturating_sub(from);
         let blocks = full.responses.iter().map(|it| moved(it.start)..moved(it.end)).collect();

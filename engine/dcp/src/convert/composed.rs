@@ -70,7 +70,8 @@ impl Block {
             wanted.offsets[stored] += part.offsets[own] - self.own.offsets[own];
             wanted.sizes[stored] = part.sizes[own];
         }
-        let (packed, mut steps) = (strides(&wanted.sizes), vec![0; part.sizes.len()]);
+        let packed = strides(&wanted.sizes);
+        let mut steps = vec![0; part.sizes.len()];
         pairs.for_each(|(own, stored)| steps[own] = packed[stored]);
         (wanted, Layout::strided(part, 0, steps))
     }

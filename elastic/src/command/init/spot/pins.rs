@@ -54,8 +54,8 @@ impl Job {
             Some(Earlier { pins: pins @ None, .. }) => *pins = Some(ENGINE_PINS.into()),
             // A custom worker links to the libtorch that it was built with.
             None if self.config.elastic.worker_bin.is_some() => {
-                let (place, pins) = ("elastic.worker_bin".into(), Some(ENGINE_PINS.into()));
-                earlier = Some(Earlier { place, pins });
+                let pins = Some(ENGINE_PINS.into());
+                earlier = Some(Earlier { place: "elastic.worker_bin".into(), pins });
             }
             None if planned.data.stored.is_some() => warnings.push(format!(
                 "{checkpoints} has a job, but no earlier files of its fleet were found. If it began \
