@@ -66,10 +66,15 @@ async fn changes_are_checked_and_come_one_at_a_time() {
     let early = leader.change(Change::Promote(77)).await;
     assert!(matches!(early, Err(ChangeError::NotReady { id: 77, .. })), "{early:?}");
 
-    // Two at once: one of them is told to wait.
-    let (a, b) =
-        tokio::join!(leader.change(Change::AddLearner(78)), leader.change(Change::AddLearner(79)));
-    let results = [a, b];
+    // Two at once: one of them is told to wait, unless the first commits before the second arrives.
+    let mut results = [Ok(()), Ok(())];
+    for id in (78..118).step_by(2) {
+        let [a, b] = [id, id + 1].map(|id| leader.change(Change::AddLearner(id)));
+        results = tokio::join!(a, b).into();
+        if results != [Ok(()), Ok(())] {
+            break;
+        }
+    }
     assert!(results.contains(&Ok(())) && results.contains(&Err(ChangeError::Busy)), "{results:?}");
 
     // Demoted, and a learner again.

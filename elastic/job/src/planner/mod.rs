@@ -20,7 +20,7 @@
 //! | Where the state goes | `evacuation`, `handover`, `idle`, `savers`, `memory`, `absence` |
 //! | Who may train | `exclusion`, `writers`, `pool`, `mesh`, `worker_errors`, `broken_links` |
 //! | What a mesh costs | `growth`, `step_time`, `layout` |
-//! | Who holds what | `cover`, `donors`, `holdings`, `uploads`, `checkpoints` |
+//! | Who holds what | `cover`, `donors`, `uploads`, `holdings`, `checkpoints` |
 //! | What is known | `progress`, `ranks`, `view`, `pricing` |
 //!
 //! To follow the loss of a node, read `membership::deaths`, which evicts it, and `planning::decide`.
