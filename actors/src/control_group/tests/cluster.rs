@@ -74,7 +74,11 @@ impl Cluster {
 
     /// A founder and `n - 1` members that joined it, all voters.
     pub(super) async fn of(n: usize) -> (Self, Vec<u64>) {
-        Self::new().grown(n).await
+        let (cluster, ids) = Self::new().grown(n).await;
+        // Until the followers learn of the last promotion, they cannot replace their leader.
+        let knows_all = |&id: &u64| cluster.handle(id).status().borrow().voters.len() == n;
+        until(|| ids.iter().all(knows_all).then_some(())).await;
+        (cluster, ids)
     }
 
     /// This empty cluster with `n` voters.
@@ -119,7 +123,8 @@ impl Cluster {
         tokio::spawn(async move {
             while let Some(Outbound { to, bytes, snapshot }) = messages.recv().await {
                 let net = lock(&net);
-                let open = !net.cut.contains(&(from, to));
+                // What a killed member had not yet sent dies with it.
+                let open = !net.cut.contains(&(from, to)) && net.handles.contains_key(&from);
                 let sent = match net.handles.get(&to) {
                     Some(handle) if open => handle.step(&bytes).is_ok(),
                     _ => false,

@@ -62,7 +62,10 @@ async fn a_thousand_concurrent_proposals_commit_once_each() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_certainly_died_is_replaced_without_an_election_timeout() {
-    let (cluster, ids) = Cluster::without_timeouts().grown(3).await;
+    let mut cluster = Cluster::without_timeouts();
+    // The survivors take turns a tick apart. If one stalls for longer, they may split the vote.
+    cluster.options.tick = Duration::from_secs(5);
+    let (cluster, ids) = cluster.grown(3).await;
     let leader = cluster.leader().await;
     leader.propose(1).await.expect("commits");
     for &id in &ids {
@@ -175,6 +178,8 @@ async fn a_ticket_is_applied_once_over_a_change_of_leader() {
         cluster.handle(id).leader_died(old.id());
     }
     let next = cluster.leader().await;
+    // Otherwise the first entry would answer the second proposal, as no duplicate.
+    cluster.settle(next.id(), &[5]).await;
     let again = next.propose_as(ticket, 5).await.expect("commits");
     assert!(again.duplicate && again.events.is_empty());
     assert!(!next.propose(6).await.expect("commits").duplicate);
