@@ -479,3 +479,9 @@ fn res_3_after_a_stop_nobody_waits_for_the_machines_that_stay_away() {
         assert!(job.world.now() - began < 12 * SECOND, "seed={seed}");
     }
 }
+
+/// Of the two nodes that can write, one is warned. The other must save alone.
+#[test]
+fn store_2_the_writers_that_stay_save_without_a_warned_one() {
+    check(scenario, [741_579]);
+}

@@ -33,6 +33,7 @@ const CANDIDATES: &[Candidate] = &[
     before_failed_transfer,
     holders_that_all_write,
     only_writers,
+    only_writers_that_stay,
     holders_with_a_writer,
     best_to_train,
     holders_and_standbys_that_write,
@@ -68,7 +69,17 @@ fn holders_that_all_write(Search { state, holders, .. }: &Search) -> Option<Vec<
 }
 
 fn only_writers(&Search { state, view, .. }: &Search) -> Option<Vec<Member>> {
-    let ranks = all_writers(state, view);
+    without_handover(state, view, all_writers(state, view))
+}
+
+/// They save where a mesh of all writers would give shards back to a warned node.
+fn only_writers_that_stay(&Search { state, view, .. }: &Search) -> Option<Vec<Member>> {
+    without_handover(state, view, staying_writers(state, view))
+        .filter(|ranks| holdings::hold_now(state, view, ranks))
+}
+
+/// The `ranks`, if they have room for the state and need nothing from the non-writers.
+fn without_handover(state: &JobState, view: &View, ranks: Vec<Member>) -> Option<Vec<Member>> {
     let can_save = layout::has_room(state, view, &ranks)
         && writers::hold_all_that_others_do(state, view, &ranks);
     can_save.then_some(ranks)
@@ -117,10 +128,7 @@ fn is_harmless(state: &JobState, view: &View, ranks: &[Member]) -> bool {
 pub(super) fn on_staying_nodes(state: &JobState, view: &View) -> Vec<Member> {
     let mut meshes = vec![exclusion::wanted(state, view)];
     if !non_writers(state, &meshes[0]).is_empty() {
-        let mut ready = staying(state, &pool::ready(state, view));
-        ready.retain(|member| state.is_writer(&member.worker.node));
-        let with_leavers = true;
-        meshes.insert(0, mesh::best(state, view, ready, with_leavers));
+        meshes.insert(0, staying_writers(state, view));
     }
     meshes.into_iter().find(|ranks| can_save_alone(state, view, ranks)).unwrap_or_default()
 }
@@ -179,6 +187,13 @@ pub(super) fn outgoing(state: &JobState, view: &View) -> Option<Vec<Member>> {
 /// The best mesh of the ready workers on nodes that can write, leaving ones included.
 pub(super) fn all_writers(state: &JobState, view: &View) -> Vec<Member> {
     let mut ready = pool::ready(state, view);
+    ready.retain(|member| state.is_writer(&member.worker.node));
+    let with_leavers = true;
+    mesh::best(state, view, ready, with_leavers)
+}
+
+fn staying_writers(state: &JobState, view: &View) -> Vec<Member> {
+    let mut ready = staying(state, &pool::ready(state, view));
     ready.retain(|member| state.is_writer(&member.worker.node));
     let with_leavers = true;
     mesh::best(state, view, ready, with_leavers)
