@@ -64,6 +64,27 @@ void fail_if_due(Call call) {
   sticky = request.code;
 }
 
+struct Description {
+  const char *name, *text;
+};
+
+Description describe(int status) {
+  switch (status) {
+  case SUCCESS: return {"cudaSuccess", "no error"};
+  case INVALID_VALUE: return {"cudaErrorInvalidValue", "invalid argument"};
+  case OUT_OF_MEMORY: return {"cudaErrorMemoryAllocation", "out of memory"};
+  case NOT_INITIALIZED: return {"cudaErrorInitializationError", "initialization error"};
+  case INVALID_DEVICE: return {"cudaErrorInvalidDevice", "invalid device ordinal"};
+  case UNCORRECTABLE_ECC: return {"cudaErrorECCUncorrectable", "uncorrectable ECC error encountered"};
+  case NOT_FOUND: return {"cudaErrorSymbolNotFound", "named symbol not found"};
+  case NOT_READY: return {"cudaErrorNotReady", "device not ready"};
+  case ILLEGAL_ADDRESS: return {"cudaErrorIllegalAddress", "an illegal memory access was encountered"};
+  case LAUNCH_FAILURE: return {"cudaErrorLaunchFailure", "unspecified launch failure"};
+  case NOT_SUPPORTED: return {"cudaErrorNotSupported", "operation not supported"};
+  default: return {"unrecognized error code", "unrecognized error code"};
+  }
+}
+
 } // namespace
 
 int process_error() {
@@ -78,18 +99,8 @@ int context_error(Call call) {
   return sticky;
 }
 
-API const char *cudaGetErrorString(int status) {
-  switch (status) {
-  case OUT_OF_MEMORY: return "out of memory";
-  case NOT_INITIALIZED: return "initialization error";
-  case INVALID_DEVICE: return "invalid device ordinal";
-  case UNCORRECTABLE_ECC: return "uncorrectable ECC error encountered";
-  case ILLEGAL_ADDRESS: return "an illegal memory access was encountered";
-  case LAUNCH_FAILURE: return "unspecified launch failure";
-  default: return "invalid argument";
-  }
-}
-API const char *cudaGetErrorName(int status) { return cudaGetErrorString(status); }
+API const char *cudaGetErrorString(int status) { return describe(status).text; }
+API const char *cudaGetErrorName(int status) { return describe(status).name; }
 API int cuGetErrorString(int status, const char **text) { return *text = cudaGetErrorString(status), SUCCESS; }
 
 std::string path_of(const std::string &name) {

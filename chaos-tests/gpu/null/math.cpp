@@ -110,7 +110,7 @@ cudnnStatus_t cudnnSetStream(cudnnHandle_t, cudaStream_t stream) { return cudnn_
 cudnnStatus_t cudnnGetStream(cudnnHandle_t, cudaStream_t *stream) { return *stream = nullptr, OK; }
 size_t cudnnGetVersion() { return CUDNN_VERSION; }
 size_t cudnnGetCudartVersion() { return 13000; }
-const char *cudnnGetErrorString(cudnnStatus_t) { return "an error of the null runtime"; }
+const char *cudnnGetErrorString(cudnnStatus_t status) { return status == OK ? "CUDNN_STATUS_SUCCESS" : "CUDNN_STATUS_EXECUTION_FAILED"; }
 void cudnnGetLastErrorString(char *message, size_t room) { memset(message, 0, room); }
 cudnnStatus_t cudnnBackendCreateDescriptor(cudnnBackendDescriptorType_t, cudnnBackendDescriptor_t *descriptor) {
   return *descriptor = cudnnBackendDescriptor_t(fresh()), OK;

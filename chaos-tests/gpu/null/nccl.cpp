@@ -1,8 +1,11 @@
 // NCCL. It checks ranks and buffers; no data moves, and no rank waits for another.
 
+#include <cstdio>
 #include <map>
 
 #include "null.h"
+
+API const char *cudaGetErrorString(int status);
 
 namespace {
 
@@ -23,13 +26,27 @@ struct Comm {
 
 constexpr int UNHANDLED_CUDA_ERROR = 1, INVALID_ARGUMENT = 4;
 
+// As in NCCL, all threads share it, and nothing clears it.
+char last_warning[128];
+
+// NCCL allocates a connection's buffers with the driver. Only the driver's errors show their code.
+int allocation_failed(int status) {
+  snprintf(last_warning, sizeof last_warning, "Cuda failure %d '%s'", status, cudaGetErrorString(status));
+  return UNHANDLED_CUDA_ERROR;
+}
+
+int runtime_failed(int status) {
+  snprintf(last_warning, sizeof last_warning, "Cuda failure '%s'", cudaGetErrorString(status));
+  return UNHANDLED_CUDA_ERROR;
+}
+
 struct UniqueId {
   char bytes[128];
 };
 
 // A split's size is known only to the ranks together, so a child keeps its parent's as a bound.
 int create(Comm **comm, int size) {
-  if (context_error(Call::Nccl)) return UNHANDLED_CUDA_ERROR;
+  if (int status = context_error(Call::Nccl)) return runtime_failed(status);
   return *comm = new Comm{size}, note("nccl create"), 0;
 }
 
@@ -42,19 +59,21 @@ size_t size_of(int dtype) {
 int operate(const char *name, const void *buffer, size_t count, int dtype, Comm *comm, Handle stream, int peer = 0) {
   note("nccl %s %zx %zu", name, stream, count * size_of(dtype));
   expect_device(name, buffer, count * size_of(dtype));
-  if (occupy(stream, 0, Call::Nccl)) return UNHANDLED_CUDA_ERROR;
-  return peer < 0 || peer >= comm->size ? INVALID_ARGUMENT : 0;
+  if (int status = occupy(stream, 0, Call::Nccl)) return runtime_failed(status);
+  if (peer >= 0 && peer < comm->size) return 0;
+  snprintf(last_warning, sizeof last_warning, "%s : invalid root %d (root should be in the 0..%d range)", name, peer, comm->size);
+  return INVALID_ARGUMENT;
 }
 
 int transfer(const char *name, const void *buffer, size_t count, int dtype, Comm *comm, Handle stream, int peer) {
   void *&connection = comm->buffers[peer];
-  if (!connection && allocate("nccl", &connection, PEER_BYTES)) return UNHANDLED_CUDA_ERROR;
+  if (int status = connection ? 0 : allocate("nccl", &connection, PEER_BYTES)) return allocation_failed(status);
   return operate(name, buffer, count, dtype, comm, stream, peer);
 }
 
 int collective(const char *name, const void *buffer, size_t count, int dtype, Comm *comm, Handle stream, int root = 0) {
   void *&connection = comm->buffers[RING];
-  if (comm->size > 1 && !connection && allocate("nccl", &connection, RING_BYTES)) return UNHANDLED_CUDA_ERROR;
+  if (int status = comm->size == 1 || connection ? 0 : allocate("nccl", &connection, RING_BYTES)) return allocation_failed(status);
   return operate(name, buffer, count, dtype, comm, stream, root);
 }
 
@@ -62,10 +81,10 @@ int collective(const char *name, const void *buffer, size_t count, int dtype, Co
 
 API int ncclGetVersion(int *version) { return *version = 22809, 0; }
 API const char *ncclGetErrorString(int status) {
-  if (status == INVALID_ARGUMENT) return "invalid argument";
-  return context_error() ? "unhandled cuda error" : "Cuda failure 2 'out of memory'";
+  if (status == INVALID_ARGUMENT) return "invalid argument (run with NCCL_DEBUG=WARN for details)";
+  return status ? "unhandled cuda error (run with NCCL_DEBUG=INFO for details)" : "no error";
 }
-API const char *ncclGetLastError() { return ""; }
+API const char *ncclGetLastError() { return last_warning; }
 SUCCEEDS(ncclGetUniqueId)
 SUCCEEDS(ncclGroupStart)
 SUCCEEDS(ncclGroupEnd)

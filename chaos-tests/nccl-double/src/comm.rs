@@ -23,11 +23,12 @@ use crate::{
     helper_thread,
     lazy::Connections,
     links::{Abort, Failure, Id, Links, Message},
-    lock,
+    lock, memory,
     stream::{Flag, Stream},
 };
 
 pub const SUCCESS: u32 = 0;
+pub const UNHANDLED_CUDA_ERROR: u32 = 1;
 pub const INTERNAL_ERROR: u32 = 3;
 pub const INVALID_ARGUMENT: u32 = 4;
 pub const INVALID_USAGE: u32 = 5;
@@ -115,9 +116,18 @@ impl Comm {
         }));
     }
 
+    /// Allocates for a new communicator of at most its size. If that fails, the peers wait.
+    pub fn allocate(&self) -> Result<(), Failure> {
+        match memory::is_refused_to_nccl("start", self.size) {
+            true => Err(Failure::OutOfMemory("Failed to CUDA calloc async 1216 bytes")),
+            false => Ok(()),
+        }
+    }
+
     /// Connects it with new links; `abort` ends that.
     pub fn connect(&self, abort: &Abort) -> Result<(), Failure> {
         start_up(abort)?;
+        self.allocate()?;
         let links = Links::connect(self.id, self.rank, self.size, abort)?;
         self.links.get_or_init(|| (Arc::new(links), (0..self.size).collect()));
         // Another thread may take the GPU over with a new generation.
@@ -140,7 +150,9 @@ impl Comm {
         match self.state.load(SeqCst) {
             SUCCESS => Ok(()),
             IN_PROGRESS => {
-                misuse("Attempt to use communicator before the previous operation returned");
+                misuse(
+                    "Attempt to use communicator before the previous operation returned ncclSuccess",
+                );
                 self.state.store(INVALID_ARGUMENT, SeqCst);
                 Err(INVALID_ARGUMENT)
             }
@@ -194,11 +206,17 @@ impl Comm {
 
     fn connect_peers(&self, calls: &[Call]) -> bool {
         let new = || Connections::new(self.id, self.rank, self.size);
-        lock(&self.connections).get_or_insert_with(new).connect(calls)
+        let mut connections = lock(&self.connections);
+        let connections = connections.get_or_insert_with(new);
+        if connections.needs_more(calls) && memory::is_refused_to_nccl("connect", self.size) {
+            self.fail(Failure::OutOfMemory("Cuda failure 2 'out of memory'"));
+            return false;
+        }
+        connections.connect(calls)
     }
 
     fn report_closed_connection(&self) {
-        set_last_error("socketProgress: Connection closed by remote peer");
+        set_last_error("socketProgress: Connection closed by remote peer localhost<40000>");
         self.state.store(REMOTE_ERROR, SeqCst);
     }
 
@@ -221,6 +239,11 @@ impl Comm {
     }
 
     fn fail(&self, failure: Failure) {
+        // No exchange was interrupted, so the links stay usable.
+        if let Failure::OutOfMemory(warning) = failure {
+            set_last_error(warning);
+            return self.state.store(UNHANDLED_CUDA_ERROR, SeqCst);
+        }
         if let Some((links, _)) = self.links.get() {
             links.cut();
         }

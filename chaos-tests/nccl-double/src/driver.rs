@@ -115,12 +115,19 @@ pub extern "C" fn cuDriverGetVersion(version: &mut c_int) -> u32 {
 pub unsafe extern "C" fn cuGetErrorString(code: u32, text: *mut *const c_char) -> u32 {
     let said = match code {
         SUCCESS => c"no error",
+        INVALID_VALUE => c"invalid argument",
         OUT_OF_MEMORY => c"out of memory",
         NO_DEVICE => c"no CUDA-capable device is detected",
+        INVALID_DEVICE => c"invalid device ordinal",
         INVALID_CONTEXT => c"invalid device context",
+        INVALID_PTX => c"a PTX JIT compilation failed",
+        NOT_FOUND => c"named symbol not found",
+        NOT_READY => c"device not ready",
         ILLEGAL_ADDRESS => c"an illegal memory access was encountered",
         ASSERT => c"device-side assert triggered",
-        _ => c"an error of the double",
+        ALREADY_REGISTERED => c"part or all of the requested memory range is already mapped",
+        NOT_REGISTERED => c"pointer does not correspond to a registered memory region",
+        _ => c"unrecognized error code",
     };
     // SAFETY: the caller gives room for a pointer.
     unsafe { text.write(said.as_ptr()) };

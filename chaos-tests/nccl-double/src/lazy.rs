@@ -42,15 +42,24 @@ impl Connections {
         Self { id, rank, size, socket, requested: BTreeSet::new(), offered: BTreeSet::new() }
     }
 
-    /// Asks for the connections of a group, and returns whether all exist. It never blocks.
-    pub fn connect(&mut self, calls: &[Call]) -> bool {
+    fn needed(&self, calls: &[Call]) -> BTreeSet<Connection> {
         let (rank, size) = (self.rank, self.size);
         let needed = calls.iter().flat_map(|call| match *call {
             Call::Send { to, .. } => [(to, SEND); 2],
             Call::Receive { from, .. } => [(from, RECEIVE); 2],
             _ => [((rank + 1) % size, RING), ((rank + size - 1) % size, RING)],
         });
-        let needed: BTreeSet<_> = needed.filter(|(peer, _)| *peer != rank).collect();
+        needed.filter(|(peer, _)| *peer != rank).collect()
+    }
+
+    /// Whether a group needs a connection that this rank has not asked for yet.
+    pub fn needs_more(&self, calls: &[Call]) -> bool {
+        !self.needed(calls).is_subset(&self.requested)
+    }
+
+    /// Asks for the connections of a group, and returns whether all exist. It never blocks.
+    pub fn connect(&mut self, calls: &[Call]) -> bool {
+        let (rank, needed) = (self.rank, self.needed(calls));
         for &(peer, kind) in &(&needed - &self.requested) {
             let theirs = [RING, RECEIVE, SEND][usize::from(kind)];
             let request = [&[theirs][..], &rank.to_le_bytes()].concat();

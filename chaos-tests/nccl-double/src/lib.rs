@@ -29,6 +29,7 @@
 //! | `NCCL_DOUBLE_MEMORY_TAKEN` | bytes of that which other programs use |
 //! | `NCCL_DOUBLE_MEMORY_LOST` | bytes that look free but cannot be allocated, as if fragmented |
 //! | `NCCL_DOUBLE_REFUSALS` | a folder: a file `PID` with `N BYTES` fails the allocation after the next N, and from then on those beyond BYTES in all |
+//! | | and while a file `nccl.PID` has `start N` or `connect N`, NCCL has no memory to create, or to connect peers of, a communicator of more than N ranks |
 //! | `NCCL_DOUBLE_SOCKETS` | if set, a peer that is gone is also an error, as it is without NVLink |
 //! | `NCCL_DOUBLE_DRY` | if set, nothing is stored or computed, and downloads give zeros |
 //! | `NCCL_DOUBLE_TRACE` | a new file for the [`trace`] of a dry run |

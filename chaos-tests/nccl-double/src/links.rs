@@ -30,6 +30,8 @@ pub enum Failure {
     /// A peer has exited, or has aborted its communicator.
     PeerGone,
     Mismatch(String),
+    /// NCCL's own allocation failed, with this last warning.
+    OutOfMemory(&'static str),
 }
 
 /// A communicator's abort flag, which ends all of its waits.

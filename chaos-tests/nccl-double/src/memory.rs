@@ -110,12 +110,24 @@ impl Allocation {
     }
 }
 
+/// This process's file with this prefix in `NCCL_DOUBLE_REFUSALS`.
+fn refusal_file(prefix: &str) -> Option<PathBuf> {
+    let folder = PathBuf::from(std::env::var_os("NCCL_DOUBLE_REFUSALS")?);
+    Some(folder.join(format!("{prefix}{}", std::process::id())))
+}
+
+/// Whether NCCL's own allocations fail at this stage of a communicator with so many ranks.
+pub fn is_refused_to_nccl(stage: &str, ranks: usize) -> bool {
+    let most_ranks = || {
+        let text = std::fs::read_to_string(refusal_file("nccl.")?).ok()?;
+        text.strip_prefix(stage)?.trim().parse::<usize>().ok()
+    };
+    most_ranks().is_some_and(|most| ranks > most)
+}
+
 /// Whether this process's file in `NCCL_DOUBLE_REFUSALS` makes an allocation fail.
 fn is_refused(bytes: u64) -> bool {
-    static FILE: LazyLock<Option<PathBuf>> = LazyLock::new(|| {
-        let folder = PathBuf::from(std::env::var_os("NCCL_DOUBLE_REFUSALS")?);
-        Some(folder.join(std::process::id().to_string()))
-    });
+    static FILE: LazyLock<Option<PathBuf>> = LazyLock::new(|| refusal_file(""));
     /// The allocations that are left before the first refusal, and the limit after it.
     static REFUSAL: Mutex<Option<(i64, u64)>> = Mutex::new(None);
     let read = || {

@@ -14,7 +14,7 @@ use crate::{
     calls::Call,
     comm::{
         self, Comm, IN_PROGRESS, INTERNAL_ERROR, INVALID_ARGUMENT, INVALID_USAGE, REMOTE_ERROR,
-        SUCCESS,
+        SUCCESS, UNHANDLED_CUDA_ERROR,
     },
     counters::Counter,
     driver,
@@ -108,6 +108,7 @@ pub unsafe extern "C" fn ncclGetVersion(version: *mut c_int) -> u32 {
 pub extern "C" fn ncclGetErrorString(code: u32) -> *const c_char {
     match code {
         SUCCESS => c"no error",
+        UNHANDLED_CUDA_ERROR => c"unhandled cuda error (run with NCCL_DEBUG=INFO for details)",
         INTERNAL_ERROR => c"internal error - please report this issue to the NCCL developers",
         INVALID_ARGUMENT => c"invalid argument (run with NCCL_DEBUG=WARN for details)",
         INVALID_USAGE => c"invalid usage (run with NCCL_DEBUG=WARN for details)",
@@ -189,6 +190,7 @@ pub unsafe extern "C" fn ncclCommSplit(
     descend(&parent, name, move |parent| {
         let own = [color.to_le_bytes(), key.to_le_bytes()].concat();
         comm::start_up(&parent.abort)?;
+        parent.allocate()?;
         parent.wait_for_gpu();
         let all = parent.all_to_all("split", |_| own.clone())?;
         let word = |said: &[u8], at: usize| {
