@@ -292,6 +292,8 @@ fn store_2_store_3_pinned() {
     check(scenario, [920_261]);
     // The nodes that stay are too few to train, and one of them cannot write.
     check(scenario, [930_410]);
+    // The only writer has a notice, and the failures of the nodes that stay are listed last.
+    check(scenario, [740_481]);
 }
 
 /// A job with default timeouts in which all nodes train, on a bucket if it has a `latency`.

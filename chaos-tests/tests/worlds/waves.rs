@@ -197,3 +197,9 @@ fn save_1_the_other_nodes_stop_an_upload_that_has_lost_a_writer() {
     // These seeds save in the background.
     check(scenario, 1..3);
 }
+
+/// After a loss, the mesh has no place for one of three holders. The one that stays must get it.
+#[test]
+fn stop_3_the_holder_that_stays_takes_part_in_the_save() {
+    check(scenario, [740_350, 742_704]);
+}

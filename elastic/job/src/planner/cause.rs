@@ -298,7 +298,7 @@ fn members_cannot_write(situation: &Situation) -> Option<Cause> {
         donors::lose_no_step(state, view, &plan.members).is_none()
             && donors::lose_no_step(state, view, &next.ranks) == Some(true)
     };
-    if !state.is_sealed() && !holds_up_seal() {
+    if (!state.is_sealed() && !holds_up_seal()) || situation.may_drop_last_writer() {
         return None;
     }
     let names = first_of(&nodes, ", ", ToString::to_string);
@@ -461,9 +461,7 @@ fn joiners(situation: &Situation) -> Option<Cause> {
     if joiners.is_empty() || !holdings::hold_throughout(state, view, plan, &next.ranks) {
         return None;
     }
-    // STORE-2: the leavers may be the only nodes that can save.
-    let is_unproven = |member: &Member| view.is_unproven_writer(&member.worker.node);
-    if !situation.leaving.is_empty() && next.ranks.iter().all(is_unproven) {
+    if situation.may_drop_last_writer() {
         return None;
     }
     if !settled(state, view, limits) {
@@ -480,6 +478,12 @@ impl Situation<'_> {
     fn joiners(&self) -> Vec<&Member> {
         let planned: BTreeSet<&WorkerRef> = workers_of_plan(self.state).collect();
         self.next.ranks.iter().filter(|member| !planned.contains(&member.worker)).collect()
+    }
+
+    /// STORE-2: whether the leavers may be the only nodes that can save.
+    fn may_drop_last_writer(&self) -> bool {
+        let is_unproven = |member: &Member| self.view.is_unproven_writer(&member.worker.node);
+        !self.leaving.is_empty() && self.next.ranks.iter().all(is_unproven)
     }
 
     fn who_leaves(&self) -> String {

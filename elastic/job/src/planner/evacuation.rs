@@ -64,10 +64,8 @@ pub(super) fn next_move(
     if !progress::have_all_restored(state, view, plan) {
         return (!state.leavers().is_empty()).then(|| (Move::Wait, plan.members.clone()));
     }
-    // A trainer that reports no shards cannot hand any over.
-    let reports_shards = |of: &Member| !holdings::of(state, view, &of.worker).shards.is_empty();
     if !is_save_slow(view, limits, seal)
-        || !plan.members.iter().all(reports_shards)
+        || !holdings::can_hand_over(state, view)
         || holdings::hold_now(state, view, &staying(state, &ready))
     {
         return None;

@@ -110,6 +110,11 @@ pub(super) fn shards<'a>(
     members.into_iter().flat_map(|member| of(state, view, &member.worker).shards).copied()
 }
 
+/// Whether the sealed ranks can hand shards over, which a trainer that reports none cannot.
+pub(super) fn can_hand_over(state: &JobState, view: &View) -> bool {
+    state.sealed_members.iter().all(|worker| !of(state, view, worker).shards.is_empty())
+}
+
 /// Whether these workers now hold the newest step between them, in any layout.
 pub(super) fn hold_now(state: &JobState, view: &View, members: &[Member]) -> bool {
     let rows = members.iter().map(|member| of(state, view, &member.worker));

@@ -37,8 +37,9 @@ pub(super) fn best(
         None => sealed.contains(&member.worker),
     };
     let held_state = among(state.holders());
-    let rank = |member: &Member| {
-        (!holds(member), !held_state(&member.worker), !training.contains(&member.worker))
+    // STOP-3: of two equal holders, the one that stays can also receive the others' shards.
+    let rank = |member @ Member { worker, .. }: &Member| {
+        (!holds(member), !held_state(worker), !training.contains(worker), leaves(member))
     };
     let (leaving, mut heirs): (Vec<Member>, Vec<Member>) =
         ready.into_iter().partition(|member| !with_leavers && leaves(member));

@@ -186,17 +186,17 @@ pub(super) fn outgoing(state: &JobState, view: &View) -> Option<Vec<Member>> {
 
 /// The best mesh of the ready workers on nodes that can write, leaving ones included.
 pub(super) fn all_writers(state: &JobState, view: &View) -> Vec<Member> {
-    let mut ready = pool::ready(state, view);
-    ready.retain(|member| state.is_writer(&member.worker.node));
-    let with_leavers = true;
-    mesh::best(state, view, ready, with_leavers)
+    mesh_of_writers(state, view, pool::ready(state, view))
 }
 
 fn staying_writers(state: &JobState, view: &View) -> Vec<Member> {
-    let mut ready = staying(state, &pool::ready(state, view));
-    ready.retain(|member| state.is_writer(&member.worker.node));
+    mesh_of_writers(state, view, staying(state, &pool::ready(state, view)))
+}
+
+fn mesh_of_writers(state: &JobState, view: &View, mut workers: Vec<Member>) -> Vec<Member> {
+    workers.retain(|member| state.is_writer(&member.worker.node));
     let with_leavers = true;
-    mesh::best(state, view, ready, with_leavers)
+    mesh::best(state, view, workers, with_leavers)
 }
 
 /// A mesh of the `members` and the `newcomers`. If it has no room for all of them, the newcomers

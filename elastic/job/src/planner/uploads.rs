@@ -79,8 +79,7 @@ fn replaced_by_last_save(state: &JobState, view: &View, saves: &Saves) -> Option
     let shrinkage = f64::from(saves.parts.get(&save)?.ranks) / state.sealed_members.len() as f64;
     // If a node stays, a handover to it takes half of each link.
     let all_leave = state.live_nodes().all(|(name, _)| is_leaving(state, name));
-    let reports_shards = |worker| !holdings::of(state, view, worker).shards.is_empty();
-    let may_hand_over = !all_leave && state.sealed_members.iter().all(reports_shards);
+    let may_hand_over = !all_leave && holdings::can_hand_over(state, view);
     let own = length * shrinkage.max(1.0) * if may_hand_over { 2.0 } else { 1.0 };
     let is_late = pace.unwritten >= NEARLY_WRITTEN && (wait + own) * CAUTION > left;
     (is_late && own * CAUTION < left).then_some(save)
