@@ -45,6 +45,10 @@ impl Invariant for PausesAreBounded {
         if let Seen::Applied { .. } | Seen::Fact { event: Event::JobStopped { .. }, .. } = seen {
             (self.excused, self.explained, self.bound) = (world.now(), world.now(), 0);
         }
+        // Failures in quick succession hide the loss of the quorum from `watch`.
+        if let Seen::EraBegun { .. } = seen {
+            self.bound = self.bound.max(WITHOUT_QUORUM);
+        }
         Ok(())
     }
 

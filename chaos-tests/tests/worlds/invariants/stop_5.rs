@@ -6,6 +6,7 @@
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
+use job::{Era, Generation};
 use world::{
     Micros, World,
     unstable::{Seen, WriteState},
@@ -56,8 +57,13 @@ impl UploadsAreFinished {
         Some(Debt { nodes, due: world.now() + time })
     }
 
-    fn check(&self, step: u64) -> Result<(), String> {
-        match self.debts.iter().find(|((.., owed), _)| owed.0 > step) {
+    /// Only the saves up to the `newest` generation count. A rank may apply the last step of its
+    /// generation after the next one has begun to save it.
+    fn check(&self, step: u64, newest: Option<(Era, Generation)>) -> Result<(), String> {
+        let is_owed = |&(era, generation, owed): &SaveKey| {
+            owed.0 > step && newest.is_none_or(|newest| (era, generation) <= newest)
+        };
+        match self.debts.iter().find(|(save, _)| is_owed(save)) {
             Some(((_, generation, owed), debt)) => Err(format!(
                 "generation {generation} could have saved step {owed} by {} ms, but the job keeps \
                  only step {step}",
@@ -77,7 +83,7 @@ impl Invariant for UploadsAreFinished {
         self.trained.see(world, seen);
         match seen {
             Seen::Applied { at, state, .. } if at.era >= self.trained.era => {
-                self.check(state.steps() - 1)
+                self.check(state.steps() - 1, Some((at.era, at.generation)))
             }
             _ => Ok(()),
         }
@@ -105,7 +111,7 @@ impl Invariant for UploadsAreFinished {
             let saved = saved_step(world)?;
             self.debts.retain(|(.., step), _| step.0 > saved);
             if self.debts.values().any(|debt| world.now() > debt.due + MARGIN) {
-                return self.check(saved);
+                return self.check(saved, None);
             }
         }
         Ok(())

@@ -78,8 +78,8 @@ impl Invariant for NoIdleGroupDisplacesState {
             }
             return Ok(());
         }
-        let dropped = before.into_iter().filter(|worker| !holds(worker));
-        let dropped = Vec::from_iter(dropped.map(|worker| world.worker(worker)));
+        let dropped = before.iter().filter(|worker| !holds(worker));
+        let dropped = Vec::from_iter(dropped.map(|worker| world.worker(*worker)));
         let step = self.trained.step();
         if dropped.is_empty()
             || dropped.iter().any(|worker| worker.is_faulty())
@@ -95,6 +95,11 @@ impl Invariant for NoIdleGroupDisplacesState {
             Excuse::Reconfigured
         } else if dropped.iter().any(|worker| !has_entered(worker.node)) {
             Excuse::HolderExited
+        } else if world.now() < self.orders.borrow().cut_until
+            && before.iter().any(|worker| !has_entered(world.worker(*worker).node))
+        {
+            // The new group has only a part of the state, and the rest is still cut off.
+            Excuse::BothGroupsTrained
         } else {
             return Err(format!("idle era {} displaces the state of step {step}", self.era));
         };
