@@ -11,6 +11,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from functools import cache
 from importlib import metadata
+from itertools import chain
 
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
@@ -167,8 +168,8 @@ class Choice:
             return True
         required = self.required["transformers"]
         minors = [f"{tried.major + it // 100}.{it % 100}" for it in range(200)]
-        later = [Version(f"{minor}.{patch}") for minor in minors for patch in range(20)]
-        versions = [exact(required), tried, *later]
+        later = (Version(f"{minor}.{patch}") for minor in minors for patch in range(20))
+        versions = chain([exact(required), tried], later)
         return any(it and it.major >= tried.major and it in required for it in versions)
 
     def candidates(self, name: str) -> list[Version]:
