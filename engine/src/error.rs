@@ -254,16 +254,12 @@ pub fn catch_out_of_memory<T, E: From<model::Error>>(
 /// The failed allocation behind an error, if any.
 #[must_use]
 pub fn out_of_memory(error: &Error) -> Option<OutOfMemory> {
-    use transport::collective::Error as Collective;
     match error {
         Error::Staging(dcp::staging::Error::Memory { .. }) => {
             Some(OutOfMemory { is_on_gpu: false, cause: error.to_string() })
         }
-        // These carry the text of libtorch, NCCL or the driver.
-        Error::Model(model::Error::Torch(_))
-        | Error::Collective(Collective::Refused { .. } | Collective::System { .. }) => {
-            OutOfMemory::classify(&error.to_string())
-        }
+        Error::Model(model::Error::Torch(_)) => OutOfMemory::classify(&error.to_string()),
+        Error::Collective(error) => OutOfMemory::in_collective(error),
         _ => None,
     }
 }

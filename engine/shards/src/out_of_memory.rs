@@ -3,6 +3,8 @@
 //! libtorch's exceptions arrive as text, and so do the errors of NCCL and the CUDA driver. No other
 //! module reads that text to find out whether memory ran out.
 
+use transport::collective;
+
 use crate::Error;
 
 const GPU: bool = true;
@@ -76,6 +78,14 @@ impl OutOfMemory {
         // CUDA's own words, with nothing before them.
         let bare = text.lines().next().filter(|line| line.starts_with("out of memory"));
         quoted.or(bare.map(|line| found(GPU, line)))
+    }
+
+    /// The failed allocation of this rank's NCCL or driver, if any. Other errors may quote a peer's.
+    #[must_use]
+    pub fn in_collective(error: &collective::Error) -> Option<Self> {
+        use collective::Error::{Refused, System};
+        matches!(error, Refused { .. } | System { .. })
+            .then(|| Self::classify(&error.to_string()))?
     }
 }
 

@@ -86,6 +86,7 @@ impl<B: Buffer, P: Copy + Debug + PartialEq + Serialize + DeserializeOwned> Stor
             wanted[rank].contains(shard) || shard.layout() == sources[0].shard.layout()
         });
         self.spares.free_inbox();
+        self.only_saves = !comm.is_stream_ordered();
 
         let (shards, checked) = (self.shards(), self.checked);
         let own = self.progress.map(|progress| Holding { shards, progress, checked, extra });
@@ -120,7 +121,9 @@ impl<B: Buffer, P: Copy + Debug + PartialEq + Serialize + DeserializeOwned> Stor
         transfer.run(sends, receives)?;
         if own.is_none() {
             let (shard, tensors) = incoming.remove(0); // A fresh rank adopts its own shard now.
-            self.replace(shard, tensors.to_device(self.device)?, Some(common.progress));
+            self.replace(shard, tensors, Some(common.progress));
+            // If it does not fit, the others learn of that while they have their old shards.
+            self.move_to_device().inspect_err(|_| self.clear())?;
         }
         self.spares.settled()?.extend(incoming);
         Ok(common.extra)
@@ -128,7 +131,8 @@ impl<B: Buffer, P: Copy + Debug + PartialEq + Serialize + DeserializeOwned> Stor
 
     /// Frees the old shards, and trains with the new ones from now on. A lost rank costs no state
     /// if all ranks have completed [`Self::stage_sync`] before any calls this.
-    /// Fails with [`Error::Device`], and leaves the rank fresh, if the new shard does not fit.
+    /// Fails with [`Error::Device`] if the new shard does not fit. It then stays in host memory,
+    /// where it can be saved or sent, until another sync succeeds (MEM-3).
     pub fn commit_sync(
         &mut self,
         (mesh, cluster): (Mesh, Option<&mut Cluster>),
@@ -136,23 +140,38 @@ impl<B: Buffer, P: Copy + Debug + PartialEq + Serialize + DeserializeOwned> Stor
     ) -> Result<()> {
         let wanted = wanted(mesh, cluster.as_deref(), rank);
         if self.shards() != wanted {
-            let (progress, old) = (self.progress(), self.shard());
-            let mut held = BTreeMap::from_iter(self.spares.settled()?.drain(..));
-            held.insert(old, std::mem::take(&mut self.tensors));
-            held.retain(|shard, _| wanted.contains(shard));
-            self.clear();
-            let mut take = |needed| held.remove(&needed).ok_or(Error::Shard { held: old, needed });
-            let copy = |&shard: &Shard| Ok((shard, take(shard)?.to_device(B::HOST)?));
-            let copies = wanted[1..].iter().map(copy).collect::<Result<Vec<_>>>()?;
+            self.keep_only(&wanted)?;
             // The old shard's blocks have sizes that nothing will ask for again.
             B::release_cached_memory(self.compute)?;
-            let own = take(wanted[0])?.to_device(self.device)?;
-            self.replace(wanted[0], own, progress);
-            self.spares.settled()?.extend(copies);
         }
+        self.move_to_device()?;
         if let Some(cluster) = cluster {
             cluster.protected = true;
         }
+        Ok(())
+    }
+
+    fn move_to_device(&mut self) -> Result<()> {
+        if !self.only_saves {
+            self.tensors = self.tensors.to_device(self.device)?;
+        }
+        Ok(())
+    }
+
+    /// Makes the first of `wanted` the rank's own shard, wherever it is, and the others its copies.
+    /// After an error, the rank still holds them all.
+    fn keep_only(&mut self, wanted: &[Shard]) -> Result<()> {
+        self.spares.settled()?.retain(|(shard, _)| wanted.contains(shard));
+        let (progress, old) = (self.progress(), self.shard());
+        let held = BTreeMap::from_iter(self.all()?);
+        let find = |needed| held.get(&needed).ok_or(Error::Shard { held: old, needed });
+        let copy = |&shard: &Shard| Ok((shard, find(shard)?.to_device(B::HOST)?));
+        let copies = wanted[1..].iter().map(copy).collect::<Result<Vec<_>>>()?;
+        find(wanted[0])?;
+        let spare = self.spares.settled()?.drain(..).find(|(shard, _)| *shard == wanted[0]);
+        let own = spare.map_or_else(|| std::mem::take(&mut self.tensors), |(_, own)| own);
+        self.replace(wanted[0], own, progress);
+        self.spares.settled()?.extend(copies);
         Ok(())
     }
 

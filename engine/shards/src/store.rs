@@ -31,6 +31,9 @@ pub struct Store<B: Buffer, P> {
     /// Where the rank computes, and its communicator's buffers are.
     pub(crate) compute: B::Device,
     pub(crate) shard: Shard,
+    /// The latest sync used the host's communicator. A GPU rank cannot train with that, so its
+    /// shard may stay in host memory.
+    pub(crate) only_saves: bool,
     /// `None` while the state is incomplete (HEAL-1).
     pub(crate) progress: Option<P>,
     /// A save's download of `tensors`. Drop it before they change.
@@ -112,6 +115,7 @@ impl<B: Buffer, P: Copy> Store<B, P> {
             device,
             compute,
             shard: Shard::WHOLE,
+            only_saves: false,
             progress: None,
             download: None,
             tensors: Tensors::default(),

@@ -42,7 +42,9 @@ pub type Queues<B> = Vec<VecDeque<B>>;
 
 impl<'a, B: Buffer> Transfer<'a, B> {
     /// Creates a float32 transfer. The time until `deadline` becomes the timeout of each round.
+    /// If `comm` is the host's, the slices pass through host memory instead of `device`.
     pub fn new(comm: &'a mut dyn Communicator, device: B::Device, deadline: Instant) -> Self {
+        let device = if comm.is_stream_ordered() { device } else { B::HOST };
         let timeout = deadline.saturating_duration_since(Instant::now());
         Self { comm, device, kind: B::F32, timeout }
     }

@@ -53,7 +53,8 @@ impl Engine {
 
     /// Frees the old shards, and trains with the new ones from now on. A lost rank costs no state
     /// if all ranks have completed [`Self::stage_sync`] before any calls this.
-    /// Fails with [`Error::Model`], and leaves the rank fresh, if its new shard does not fit.
+    /// Fails with [`Error::Model`] if its new shard does not fit. That then stays in host memory,
+    /// and the rank can only save it or sync again.
     pub fn commit_sync(&mut self) -> Result<(), Error> {
         let mesh = self.place()?.mesh;
         let rank = self.place()?.rank;
