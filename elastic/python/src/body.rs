@@ -14,7 +14,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actors::worker::TrainerError;
 use job::{Era, Generation, Step, failure::FailureKind, report::SCRIPT_FAILED};
 use pyo3::{FromPyObject, IntoPyObject, pybacked::PyBackedBytes};
 use serde::{Deserialize, Serialize};
@@ -23,9 +22,10 @@ use transport::collective::Communicator;
 
 use crate::{
     exceptions::Task,
+    failure::{Failure, failed},
     replica::Raised,
     strategy::Strategy,
-    trainer::{Result, ScriptTrainer, failed, restart},
+    trainer::{Result, ScriptTrainer, restart},
 };
 
 /// The most bytes that one rank may contribute to a gather. Python checks this first.
@@ -263,7 +263,7 @@ impl<S: Strategy> ScriptTrainer<S> {
     fn drive_body(&mut self, yields_to: fn(&Status) -> bool, cx: &mut Context) -> Result<()> {
         while self.body.exists && !self.body.settled {
             if (cx.abort)() {
-                return Err(TrainerError::Aborted);
+                return Err(Failure::aborted());
             }
             if let Some(Request::Raised(raised)) = &self.body.request {
                 raised.check_gpu()?;
@@ -499,7 +499,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         all: &[Status],
         mesh: &mut dyn Communicator,
         deadline: Instant,
-    ) -> Result<TrainerError> {
+    ) -> Result<Failure> {
         let suspect = self.body.suspect.take().filter(|(_, at)| at.elapsed() < RECURRENCE);
         let own = (self.node.clone(), suspect.map(|(signature, _)| signature));
         let known = all_gather(mesh, &own, deadline).map_err(failed)?;
@@ -508,7 +508,7 @@ impl<S: Strategy> ScriptTrainer<S> {
                 Some(Request::Raised(raised)) => Some((node, raised)),
                 _ => None,
             });
-        let Some((node, raised)) = failures.next() else { return Ok(TrainerError::Aborted) };
+        let Some((node, raised)) = failures.next() else { return Ok(Failure::aborted()) };
         let step = self.progress().step;
         // The script is at fault if two nodes raised, the exception recurs, or no rank completed
         // the body. It is also blamed at the end, when no later step could show a recurrence.
@@ -520,14 +520,15 @@ impl<S: Strategy> ScriptTrainer<S> {
         {
             let why =
                 format!("{SCRIPT_FAILED} on node {node} after step {step}: {}", raised.summary);
-            self.is_out_of_memory = raised.signature == crate::exceptions::OUT_OF_MEMORY;
-            return Ok(self.fail_job(FailureKind::Script, why));
+            return Ok(
+                Failure::new(FailureKind::Script, why).out_of_memory(raised.is_out_of_memory)
+            );
         }
         if all[self.rank].has_raised() {
             restart(&raised.summary);
         }
         self.body.suspect = Some((raised.signature.clone(), Instant::now()));
-        Ok(TrainerError::Aborted)
+        Ok(Failure::aborted())
     }
 }
 

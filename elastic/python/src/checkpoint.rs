@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use actors::worker::{Snapshot, TrainerError};
+use actors::worker::Snapshot;
 use config::script_result::{DESCRIPTION, OMITTED};
 use dcp::{Dtype, Region, Value};
 use job::{Step, failure::FailureKind};
@@ -16,9 +16,10 @@ use crate::{
     block::Block,
     body::Stage,
     control::Stop,
+    failure::{Failure, failed, fatal},
     replica::Entry,
     strategy::Strategy,
-    trainer::{Progress, Result, ScriptTrainer, failed, fatal, restart},
+    trainer::{Progress, Result, ScriptTrainer, restart},
 };
 
 /// The required objects under `train_state`. `skeleton` is Python's state without its tensors.
@@ -159,7 +160,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             let mut prefetch = dcp::unstable::Prefetch::new(&checkpoint, reads);
             for (number, (entry, mut block)) in entries.iter().zip(blocks).enumerate() {
                 if abort() {
-                    return Err(TrainerError::Aborted);
+                    return Err(Failure::aborted());
                 }
                 prefetch.advance_to(number).map_err(classify)?;
                 let mut host = match block.device() {
@@ -180,12 +181,12 @@ impl<S: Strategy> ScriptTrainer<S> {
 
     /// This process lacks the frozen weights that a checkpoint leaves out. If it `has_trained`, it
     /// may have freed or changed them, and a new process would have them.
-    pub(crate) fn refuse_frozen(&mut self, why: &str, has_trained: bool) -> TrainerError {
+    pub(crate) fn refuse_frozen(&mut self, why: &str, has_trained: bool) -> Failure {
         if has_trained {
             restart("only the script can load the frozen weights, which the checkpoint leaves out");
         }
         let why = why.trim_start_matches("ValueError: ");
-        self.fail_job(FailureKind::Script, format!("cannot resume on node {}: {why}", self.node))
+        Failure::new(FailureKind::Script, format!("cannot resume on node {}: {why}", self.node))
     }
 }
 
@@ -203,6 +204,6 @@ fn train_state(values: &[Value]) -> Option<(Progress, Vec<u8>)> {
     Some((progress, skeleton.as_bytes()?.to_vec()))
 }
 
-fn classify(error: dcp::Error) -> TrainerError {
+fn classify(error: dcp::Error) -> Failure {
     failed(error.into())
 }

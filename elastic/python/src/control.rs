@@ -21,9 +21,10 @@ use transport::collective::Communicator;
 
 use crate::{
     exceptions::Task,
+    failure::{Failure, fatal},
     replica::{POLL, Raised, Replica},
     strategy::Strategy,
-    trainer::{Result, ScriptTrainer, fatal},
+    trainer::{Result, ScriptTrainer},
 };
 
 /// How long a script that failed after `fit` waits for the last checkpoint's commit.
@@ -179,7 +180,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             if let Some(why) = self.replica.hand_over(None).failure()? {
                 self.await_commit(report.step);
                 let why = format!("{SCRIPT_FAILED} after fit, on node {}: {why}", self.node);
-                return Err(self.fail_job(FailureKind::Script, why));
+                return Err(Failure::new(FailureKind::Script, why));
             }
             self.control.ended = Some(report.clone());
         }

@@ -9,8 +9,9 @@ use transport::collective::Communicator;
 use crate::{
     control::gather,
     exceptions::Task,
+    failure::failed,
     strategy::Strategy,
-    trainer::{Progress, Result, ScriptTrainer, failed},
+    trainer::{Progress, Result, ScriptTrainer},
 };
 
 /// The most bytes of stream positions or metrics that one rank may send in a step.

@@ -7,22 +7,21 @@
 
 use std::{fmt, time::Instant};
 
-use actors::worker::TrainerError;
 use job::{failure::FailureKind, report::SCRIPT_FAILED};
 use serde::{Deserialize, Serialize};
+use shards::unstable::OutOfMemory;
 use transport::collective::{Communicator, unstable::GpuFault};
 
 use crate::{
     control::gather,
+    failure::{Failure, fatal},
     replica::Raised,
     strategy::Strategy,
-    trainer::{Result, ScriptTrainer, fatal, restart},
+    trainer::{Result, ScriptTrainer, restart},
 };
 
 /// The most bytes of a rank's report. It fits the sample indices of the largest micro-batch.
 const REPORT_LIMIT: usize = 16 << 20;
-/// The signature of every exception that says that memory has run out.
-pub(crate) const OUT_OF_MEMORY: &str = "out of memory";
 /// The signature of the exception for an entry of the training state that no checkpoint can hold.
 pub(crate) const UNSAVABLE: &str = "unsavable state";
 
@@ -194,23 +193,27 @@ impl<S: Strategy> ScriptTrainer<S> {
             failed.raised.check_gpu()?;
         }
         let (other, repeated) = self.all_reports(mesh, deadline)?.swap_remove(second);
+        // An update that has failed has changed a part of the state.
+        let is_intact = raised.is_out_of_memory && !matches!(task, Task::Update { .. });
         if repeated.is_some_and(|repeated| repeated.raised.signature == raised.signature) {
             let nodes = match other == *node {
                 true => format!("node {node}"),
                 false => format!("nodes {node} and {other}"),
             };
             let why = format!("{SCRIPT_FAILED} on {nodes} {task}: {}", raised.summary);
-            // An update that has failed has changed a part of the state.
-            self.is_out_of_memory =
-                raised.signature == OUT_OF_MEMORY && !matches!(task, Task::Update { .. });
-            return Err(self.fail_job(FailureKind::Script, why));
+            return Err(Failure::new(FailureKind::Script, why).out_of_memory(is_intact));
         }
         // The others keep their state, or no copy of it might be left.
-        if self.rank == first && !(is_alone && self.failed.is_none()) {
+        let is_blamed = self.rank == first && !(is_alone && self.failed.is_none());
+        self.failed = None;
+        if is_blamed && is_intact {
+            // MEM-3: its shard may have no copy, so the restart waits for a save.
+            return Err(Failure::new(FailureKind::Crashed, raised.summary).out_of_memory(true));
+        }
+        if is_blamed {
             restart(&raised.summary);
         }
-        self.failed = None;
-        Err(TrainerError::Aborted)
+        Err(Failure::aborted())
     }
 
     pub(crate) fn show_exception(&self) -> Result<()> {
@@ -226,11 +229,16 @@ impl<S: Strategy> ScriptTrainer<S> {
     }
 }
 
+/// Whether the text of an exception is a library's report of a failed allocation.
+#[pyo3::pyfunction]
+pub(crate) fn says_out_of_memory(text: &str) -> bool {
+    OutOfMemory::classify(text).is_some()
+}
+
 /// The rank that repeats the task of `first`, unless it has an exception of its own to compare.
 fn second_opinion(ranks: &[Report], first: usize) -> usize {
-    let is_out_of_memory = |rank: usize| {
-        ranks[rank].1.as_ref().is_some_and(|failed| failed.raised.signature == OUT_OF_MEMORY)
-    };
+    let is_out_of_memory =
+        |rank: usize| ranks[rank].1.as_ref().is_some_and(|failed| failed.raised.is_out_of_memory);
     let preference = |&rank: &usize| {
         // Prefer a rank on another node, and then any other rank.
         let shares_node = ranks[rank].0 == ranks[first].0;

@@ -11,6 +11,7 @@ mod control;
 mod data;
 mod examples;
 mod exceptions;
+mod failure;
 mod identities;
 mod protection;
 mod replica;
@@ -208,7 +209,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(nccl_defaults, module)?)?;
     let optimizers = shards::unstable::optimizer::TABLE.iter().map(|row| (row.name, row.state));
     module.add("OPTIMIZER_STATE", optimizers.collect::<BTreeMap<_, _>>())?;
-    module.add("OUT_OF_MEMORY", exceptions::OUT_OF_MEMORY)?;
+    module.add_function(wrap_pyfunction!(exceptions::says_out_of_memory, module)?)?;
     module.add("UNSAVABLE", exceptions::UNSAVABLE)?;
     module.add("HEADER_LIMIT", state::HEADER_LIMIT)?;
     module.add("GATHER_LIMIT", body::GATHER_LIMIT)?;

@@ -3,7 +3,6 @@
 
 use std::time::{Duration, Instant};
 
-use actors::worker::TrainerError;
 use common::error::describe;
 use config::{
     Config,
@@ -26,8 +25,9 @@ use transport::collective::Communicator;
 
 use crate::{
     exceptions::Task,
+    failure::{Failure, failed, fatal},
     strategy::Strategy,
-    trainer::{Progress, Result, ScriptTrainer, failed, fatal},
+    trainer::{Progress, Result, ScriptTrainer},
 };
 
 pub(crate) fn configure(config: &Config) -> Protection {
@@ -45,9 +45,9 @@ pub(crate) fn configure(config: &Config) -> Protection {
 }
 
 impl<S: Strategy> Rank for ScriptTrainer<S> {
-    type Error = TrainerError;
+    type Error = Failure;
 
-    fn error(error: shards::Error) -> TrainerError {
+    fn error(error: shards::Error) -> Failure {
         failed(error)
     }
 
@@ -119,12 +119,12 @@ impl<S: Strategy> ScriptTrainer<S> {
     }
 
     /// Fails the job because the script has changed its replicas in different ways.
-    pub(crate) fn ranks_differ(&mut self, how: &str) -> TrainerError {
+    pub(crate) fn ranks_differ(&mut self, how: &str) -> Failure {
         let why = format!(
             "{SCRIPT_FAILED}: {how}. Only the optimizer and after_update may change the model, in \
              the same way on every rank"
         );
-        self.fail_job(FailureKind::Script, why)
+        Failure::new(FailureKind::Script, why)
     }
 
     /// Runs the same micro-batch on every rank, and returns this rank's checksum. `None` if a rank

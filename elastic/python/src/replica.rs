@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actors::worker::{Monitor, TrainerError};
+use actors::worker::Monitor;
 use pyo3::{call::PyCallArgs, conversion::FromPyObjectOwned, prelude::*};
 use serde::{Deserialize, Serialize};
 use transport::collective::Dtype;
@@ -83,9 +83,11 @@ pub(crate) struct HandOver<'a> {
 pub(crate) struct Raised {
     /// Its type and the first line of its message.
     pub(crate) summary: String,
-    /// Its type and the line that raised it, or [`crate::exceptions::OUT_OF_MEMORY`]. Ranks compare
-    /// this instead of the message, which may name a host or a device.
+    /// Equal for exceptions with the same cause. Ranks compare this instead of the message, which
+    /// may name a host or a device.
     pub(crate) signature: String,
+    /// An allocation has failed, and not in code that may have changed half of the state.
+    pub(crate) is_out_of_memory: bool,
     #[serde(skip)]
     pub(crate) traceback: String,
 }
@@ -238,10 +240,4 @@ fn exited() -> Raised {
         None => "the script has exited".into(),
     };
     Raised { summary, ..Raised::default() }
-}
-
-impl From<Raised> for TrainerError {
-    fn from(raised: Raised) -> Self {
-        Self::Fatal(raised.summary)
-    }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use actors::worker::{Snapshot, TrainerError};
+use actors::worker::Snapshot;
 use job::{
     integrity::{Checksum, STATE},
     plan::Source,
@@ -29,9 +29,10 @@ use transport::collective::{Communicator, Dtype, Reduce};
 use crate::{
     block::Block,
     exceptions::Task,
+    failure::{Failure, failed, fatal},
     step::{Loss, SEQUENCE_PARTS},
     strategy::Strategy,
-    trainer::{Result, ScriptTrainer, failed, fatal},
+    trainer::{Result, ScriptTrainer},
 };
 
 #[derive(Default)]
@@ -133,7 +134,7 @@ impl ScriptTrainer<Replicated> {
         self.prefetch()?;
         for index in own.clone() {
             if abort() {
-                return Err(TrainerError::Aborted);
+                return Err(Failure::aborted());
             }
             if self.failed.is_some() {
                 break;

@@ -8,11 +8,12 @@ use transport::collective::Dtype;
 
 use crate::{
     block::{self, Block},
+    failure::failed,
     replica::Replica,
     replicated::Replicated,
     sharded::Shards,
     solo,
-    trainer::{Result, ScriptTrainer, failed},
+    trainer::{Result, ScriptTrainer},
 };
 
 enum AnyTrainer {

@@ -20,9 +20,10 @@ use crate::{
     block::Block,
     control::gather,
     exceptions::UNSAVABLE,
+    failure::{Failure, failed},
     replica::Entry,
     strategy::Strategy,
-    trainer::{Progress, Result, ScriptTrainer, failed},
+    trainer::{Progress, Result, ScriptTrainer},
 };
 
 /// The most bytes of an [`Offer`], and so of the skeleton.
@@ -39,7 +40,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         match self.replica.list_state() {
             Err(raised) if raised.signature == UNSAVABLE => {
                 let why = format!("{SCRIPT_FAILED} on node {}: {}", self.node, raised.summary);
-                Err(self.fail_job(FailureKind::Script, why))
+                Err(Failure::new(FailureKind::Script, why))
             }
             listed => Ok(listed?),
         }

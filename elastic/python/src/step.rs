@@ -1,6 +1,6 @@
 //! Applies a script's step and computes its validation loss, independently of the mesh (TRAJ-1).
 
-use actors::worker::{Applied, TrainerError};
+use actors::worker::Applied;
 use job::{codec, report::Usage, shares::Shares, tree};
 use sha2::{Digest, Sha256};
 use shards::unstable::policy::Context;
@@ -9,8 +9,9 @@ use trajectory::vote::Verdict;
 use crate::{
     control::gather,
     exceptions::Task,
+    failure::{Failure, fatal},
     strategy::Strategy,
-    trainer::{Progress, Result, ScriptTrainer, fatal},
+    trainer::{Progress, Result, ScriptTrainer},
 };
 
 /// A script's sequences are not split between ranks, so each micro-batch has one loss in the vote.
@@ -130,7 +131,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         // All ranks take equally many turns: a rank without a batch still serves its shards.
         for turn in 0..total.div_ceil(cx.comm.size() as u32) {
             if (cx.abort)() {
-                return Err(TrainerError::Aborted);
+                return Err(Failure::aborted());
             }
             let first = own.clone().nth(turn as usize).map(|index| u64::from(index) * size);
             let task = first.map(|first| Task::Evaluate {

@@ -31,7 +31,6 @@ use shards::{
     Buffer, Checked,
     unstable::{
         digests::PartialHash,
-        is_device_full,
         policy::{self, Context, Diverged, Protection},
     },
 };
@@ -49,13 +48,14 @@ use crate::{
     control::{Control, Stop},
     data::Order,
     exceptions::Failed,
+    failure::{Cause, Failure, failed, fatal},
     protection,
     replica::{Raised, Replica},
     step::{SEQUENCE_PARTS, Scaling},
     strategy::Strategy,
 };
 
-pub(crate) type Result<T, E = TrainerError> = std::result::Result<T, E>;
+pub(crate) type Result<T, E = Failure> = std::result::Result<T, E>;
 
 /// The training state that is not in Python.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
@@ -118,10 +118,8 @@ pub(crate) struct ScriptTrainer<S> {
     pub(crate) modified: bool,
     /// An exception of the script that the other ranks do not know of yet.
     pub(crate) failed: Option<Failed>,
-    /// The kind of the fatal error that is being returned.
-    failure: FailureKind,
-    /// The fatal error that is being returned is a failed allocation, and the state is intact.
-    pub(crate) is_out_of_memory: bool,
+    /// The cause of the latest error that the worker has got.
+    cause: Cause,
     /// See [`Retreat::cap`].
     cap: Option<u64>,
     pub(crate) ledger: Option<Ledger>,
@@ -145,28 +143,6 @@ pub(crate) struct ScriptTrainer<S> {
     /// The host communicator of [`Strategy::split`], for the latest mesh that was connected in the
     /// background.
     next_comm: Arc<Mutex<Option<Box<dyn Communicator>>>>,
-}
-
-pub(crate) fn fatal(error: impl ToString) -> TrainerError {
-    TrainerError::Fatal(error.to_string())
-}
-
-const MORE_RANKS: &str =
-    "More ranks hold less each: see `elastic plan`, and raise elastic.min_nodes";
-
-/// Classifies an error of the sharded state.
-pub(crate) fn failed(error: shards::Error) -> TrainerError {
-    match error {
-        shards::Error::Collective(error) => TrainerError::Collective(error),
-        shards::Error::Aborted => TrainerError::Aborted,
-        shards::Error::Checkpoint(error) if error.is_damage() => {
-            TrainerError::Damaged(error.to_string())
-        }
-        shards::Error::Device(ref text) if is_device_full(&error) => {
-            fatal(format!("{text}. {MORE_RANKS}"))
-        }
-        error => fatal(error),
-    }
 }
 
 impl<S: Strategy> ScriptTrainer<S> {
@@ -206,8 +182,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             skipped_spike: false,
             modified: false,
             failed: None,
-            failure: FailureKind::Other,
-            is_out_of_memory: false,
+            cause: Cause::default(),
             cap: None,
             ledger: None,
             staging: None,
@@ -253,10 +228,11 @@ impl<S: Strategy> ScriptTrainer<S> {
         self.progress.unwrap_or_else(|| restart("the training state is incomplete"))
     }
 
-    /// An error that fails the job, and not only this node.
-    pub(crate) fn fail_job(&mut self, kind: FailureKind, error: impl ToString) -> TrainerError {
-        self.failure = kind;
-        fatal(error)
+    /// Runs a call of the worker, and keeps its failure's cause for `failure_kind` and `retreat`.
+    fn serve<T>(&mut self, call: impl FnOnce(&mut Self) -> Result<T>) -> Result<T, TrainerError> {
+        let result = call(self);
+        self.cause = result.as_ref().err().map(|failure| failure.cause).unwrap_or_default();
+        result.map_err(|failure| failure.error)
     }
 
     pub(crate) fn spikes(&self) -> Policy {
@@ -264,12 +240,12 @@ impl<S: Strategy> ScriptTrainer<S> {
         Policy::new(keys.spike_sigma, keys.spike_window, keys.max_high_loss_steps)
     }
 
-    fn diverged(&mut self, diverged: Diverged) -> TrainerError {
+    fn diverged(&mut self, diverged: Diverged) -> Failure {
         let advice = self.control.checkpoint_folder.as_ref().map_or("", |_| {
             ". A restart resumes from the last healthy checkpoint: lower the learning rate, and \
              run again with --job.reconfigure"
         });
-        self.fail_job(FailureKind::Diverged(diverged.steps), diverged.message(advice))
+        Failure::new(FailureKind::Diverged(diverged.steps), diverged.message(advice))
     }
 }
 
@@ -286,11 +262,11 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
     }
 
     fn failure_kind(&mut self, _: &str) -> FailureKind {
-        std::mem::take(&mut self.failure)
+        self.cause.kind
     }
 
     fn retreat(&mut self) -> Option<Retreat> {
-        std::mem::take(&mut self.is_out_of_memory).then_some(())?;
+        std::mem::take(&mut self.cause).is_out_of_memory.then_some(())?;
         let is_auto = self.config.shards_automatically();
         let retreat = match self.cap {
             None if is_auto && self.mesh.replicas > 1 => Retreat::from_replicas(self.mesh),
@@ -321,58 +297,72 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         if self.progress.is_some() { self.strategy.shard() } else { Shard::WHOLE }
     }
 
-    fn initialize(&mut self) -> Result<()> {
-        if self.modified {
-            restart("only the script can create the initial weights");
-        }
-        if let Err(Raised { summary, .. }) = self.replica.initialize() {
-            let why = format!("{SCRIPT_FAILED} while its initial state was loaded: {summary}");
-            return Err(self.fail_job(FailureKind::Script, why));
-        }
-        S::initialize(self)?;
-        let is_check_due = !self.replica.canary_runs_model()?;
-        self.checked = Checked::new(Step(0), is_check_due);
-        let body = self.body.reset();
-        self.progress = Some(Progress { tokens: Some(0), body, ..Progress::default() });
-        Ok(())
+    fn initialize(&mut self) -> Result<(), TrainerError> {
+        self.serve(|this| {
+            if this.modified {
+                restart("only the script can create the initial weights");
+            }
+            if let Err(Raised { summary, .. }) = this.replica.initialize() {
+                let why = format!("{SCRIPT_FAILED} while its initial state was loaded: {summary}");
+                return Err(Failure::new(FailureKind::Script, why));
+            }
+            S::initialize(this)?;
+            let is_check_due = !this.replica.canary_runs_model()?;
+            this.checked = Checked::new(Step(0), is_check_due);
+            let body = this.body.reset();
+            this.progress = Some(Progress { tokens: Some(0), body, ..Progress::default() });
+            Ok(())
+        })
     }
 
-    fn enter(&mut self, token: Token, rank: u32, width: u32, shares: &Shares) -> Result<()> {
-        // Restart only now: the leader needs the finding until this generation is sealed (SDC-1).
-        if self.protection.corruption.is_some() {
-            restart("an integrity check failed, and the script's own variables may be the cause");
-        }
-        self.rank = rank as usize;
-        self.shares = shares.clone();
-        self.staging = None;
-        self.mesh = self.parallel.of(self.config.sharding(), width, shares);
-        self.protection.cluster = None;
-        self.body.settled = false;
-        self.is_new_mesh = true;
-        self.generation = (token.era, token.generation);
-        self.strategy.enter(self.mesh, self.rank);
-        self.forget_failed_pass();
-        if let Some(ledger) = &mut self.ledger {
-            ledger.enter(token, self.rank);
-        }
-        self.replica.set_finishing(false)?;
-        Ok(self.replica.release()?)
+    fn enter(
+        &mut self,
+        token: Token,
+        rank: u32,
+        width: u32,
+        shares: &Shares,
+    ) -> Result<(), TrainerError> {
+        self.serve(|this| {
+            // Restart only now: the leader needs the finding until this generation is sealed (SDC-1).
+            if this.protection.corruption.is_some() {
+                restart(
+                    "an integrity check failed, and the script's own variables may be the cause",
+                );
+            }
+            this.rank = rank as usize;
+            this.shares = shares.clone();
+            this.staging = None;
+            this.mesh = this.parallel.of(this.config.sharding(), width, shares);
+            this.protection.cluster = None;
+            this.body.settled = false;
+            this.is_new_mesh = true;
+            this.generation = (token.era, token.generation);
+            this.strategy.enter(this.mesh, this.rank);
+            this.forget_failed_pass();
+            if let Some(ledger) = &mut this.ledger {
+                ledger.enter(token, this.rank);
+            }
+            this.replica.set_finishing(false)?;
+            Ok(this.replica.release()?)
+        })
     }
 
     fn topology(&self) -> Topology {
         if self.sizes.gpu.is_some() { Topology::Sparse } else { Topology::Full }
     }
 
-    fn connect(&mut self, mut host: HostMesh) -> Result<Box<dyn Communicator>> {
-        let deadline = Instant::now() + self.config.init_timeout();
-        let (comm, _) = S::split(self.mesh, &mut host, deadline)?;
-        self.strategy.adopt(comm);
-        let Some(kernels) = Block::kernels(self.sizes.gpu).map_err(failed)? else {
-            return Ok(Box::new(host));
-        };
-        let mut mesh = kernels.gpu.connect_with(host, Default::default(), deadline)?;
-        S::warm_up(self, &mut mesh)?;
-        Ok(Box::new(mesh))
+    fn connect(&mut self, mut host: HostMesh) -> Result<Box<dyn Communicator>, TrainerError> {
+        self.serve(|this| {
+            let deadline = Instant::now() + this.config.init_timeout();
+            let (comm, _) = S::split(this.mesh, &mut host, deadline)?;
+            this.strategy.adopt(comm);
+            let Some(kernels) = Block::kernels(this.sizes.gpu).map_err(failed)? else {
+                return Ok(Box::new(host) as Box<dyn Communicator>);
+            };
+            let mut mesh = kernels.gpu.connect_with(host, Default::default(), deadline)?;
+            S::warm_up(this, &mut mesh)?;
+            Ok(Box::new(mesh))
+        })
     }
 
     fn profile(&self) -> Option<Profile> {
@@ -412,13 +402,19 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         }))
     }
 
-    fn adopt(&mut self, mut mesh: Box<dyn Communicator>) -> Result<Box<dyn Communicator>> {
-        if let Some(kernels) = Block::kernels(self.sizes.gpu).map_err(failed)? {
-            kernels.gpu.free_previous()?;
-        }
-        self.strategy.adopt(self.next_comm.lock().unwrap_or_else(PoisonError::into_inner).take());
-        S::warm_up(self, &mut *mesh)?;
-        Ok(mesh)
+    fn adopt(
+        &mut self,
+        mut mesh: Box<dyn Communicator>,
+    ) -> Result<Box<dyn Communicator>, TrainerError> {
+        self.serve(|this| {
+            if let Some(kernels) = Block::kernels(this.sizes.gpu).map_err(failed)? {
+                kernels.gpu.free_previous()?;
+            }
+            this.strategy
+                .adopt(this.next_comm.lock().unwrap_or_else(PoisonError::into_inner).take());
+            S::warm_up(this, &mut *mesh)?;
+            Ok(mesh)
+        })
     }
 
     fn set_leavers(&mut self, ranks: Vec<u32>) {
@@ -429,8 +425,12 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         true
     }
 
-    fn introduce(&mut self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
-        self.meet(mesh, deadline)
+    fn introduce(
+        &mut self,
+        mesh: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<(), TrainerError> {
+        self.serve(|this| this.meet(mesh, deadline))
     }
 
     fn health(&self) -> Health {
@@ -443,26 +443,28 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         mesh: &mut dyn Communicator,
         abort: &dyn Fn() -> bool,
         deadline: Instant,
-    ) -> Result<()> {
-        self.settle(mesh, deadline)?;
-        if self.position() == Some(Step(0)) && !self.body.exists {
-            self.copy_initial_state(mesh, deadline)?;
-        }
-        let cx = &mut Context { comm: mesh, abort, deadline };
-        self.run_body(cx)?;
-        let limit = self.config.training.max_non_finite_steps;
-        // A run that has diverged ends below, and may be unable to sample.
-        if self.progress().non_finite < limit.into() {
-            self.run_rollout(cx)?;
-        }
-        self.is_new_mesh = false;
-        // With `steps_optimizer`, no trial pass fits between the last step and its save.
-        if self.steps_optimizer && self.progress().step.next().0 == self.config.training.steps {
-            policy::check_integrity(self, cx)?;
-        }
-        let may_roll_back = self.config.may_roll_back();
-        policy::before_step(self, limit, may_roll_back, cx)?
-            .map_err(|diverged| self.diverged(diverged))
+    ) -> Result<(), TrainerError> {
+        self.serve(|this| {
+            this.settle(mesh, deadline)?;
+            if this.position() == Some(Step(0)) && !this.body.exists {
+                this.copy_initial_state(mesh, deadline)?;
+            }
+            let cx = &mut Context { comm: mesh, abort, deadline };
+            this.run_body(cx)?;
+            let limit = this.config.training.max_non_finite_steps;
+            // A run that has diverged ends below, and may be unable to sample.
+            if this.progress().non_finite < limit.into() {
+                this.run_rollout(cx)?;
+            }
+            this.is_new_mesh = false;
+            // With `steps_optimizer`, no trial pass fits between the last step and its save.
+            if this.steps_optimizer && this.progress().step.next().0 == this.config.training.steps {
+                policy::check_integrity(this, cx)?;
+            }
+            let may_roll_back = this.config.may_roll_back();
+            policy::before_step(this, limit, may_roll_back, cx)?
+                .map_err(|diverged| this.diverged(diverged))
+        })
     }
 
     fn stops_early(&self) -> bool {
@@ -478,16 +480,18 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         mesh: &mut dyn Communicator,
         abort: &dyn Fn() -> bool,
         deadline: Instant,
-    ) -> Result<()> {
-        self.settle(mesh, deadline)?;
-        let cx = &mut Context { comm: mesh, abort, deadline };
-        // The last step is saved before its body, and `before_step` has checked the one before it.
-        let is_last = self.progress().step.0 >= self.config.training.steps;
-        // On a new mesh, ranks that are at different points of the body would differ.
-        if self.is_new_mesh || (self.steps_optimizer && !is_last) {
-            self.run_body(cx)?;
-        }
-        policy::check_integrity(self, cx)
+    ) -> Result<(), TrainerError> {
+        self.serve(|this| {
+            this.settle(mesh, deadline)?;
+            let cx = &mut Context { comm: mesh, abort, deadline };
+            // The last step is saved before its body, and `before_step` has checked the one before it.
+            let is_last = this.progress().step.0 >= this.config.training.steps;
+            // On a new mesh, ranks that are at different points of the body would differ.
+            if this.is_new_mesh || (this.steps_optimizer && !is_last) {
+                this.run_body(cx)?;
+            }
+            policy::check_integrity(this, cx)
+        })
     }
 
     fn prepare(
@@ -495,26 +499,25 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         mesh: &mut dyn Communicator,
         abort: &dyn Fn() -> bool,
         deadline: Instant,
-    ) -> Result<Vec<u8>> {
-        let ballot = S::compute_gradient(self, &mut Context { comm: mesh, abort, deadline });
-        self.is_out_of_memory |=
-            matches!(&ballot, Err(TrainerError::Fatal(why)) if why.ends_with(MORE_RANKS));
-        let ballot = ballot?;
-        if self.accumulates {
-            self.share_metrics(mesh, deadline)?;
-        }
-        Ok(ballot)
+    ) -> Result<Vec<u8>, TrainerError> {
+        self.serve(|this| {
+            let ballot = S::compute_gradient(this, &mut Context { comm: mesh, abort, deadline })?;
+            if this.accumulates {
+                this.share_metrics(mesh, deadline)?;
+            }
+            Ok(ballot)
+        })
     }
 
-    fn tally(&self, ballots: &[Vec<u8>]) -> Result<Vec<u8>> {
+    fn tally(&self, ballots: &[Vec<u8>]) -> Result<Vec<u8>, TrainerError> {
         let (step, leaves) = (self.progress().step, (self.shares.total(), SEQUENCE_PARTS));
         let blocks = S::norm_blocks(self);
         let verdict = Verdict::of(ballots, step, leaves, self.scaling.divisor, blocks);
-        Ok(job::codec::encode(&verdict.map_err(fatal)?))
+        Ok(job::codec::encode(&verdict.map_err(|error| TrainerError::Fatal(error.to_string()))?))
     }
 
-    fn apply(&mut self, verdict: &[u8]) -> Result<Applied> {
-        self.update(&Verdict::decode(verdict).map_err(fatal)?)
+    fn apply(&mut self, verdict: &[u8]) -> Result<Applied, TrainerError> {
+        self.serve(|this| this.update(&Verdict::decode(verdict).map_err(fatal)?))
     }
 
     /// Does nothing: `enter` follows, and frees the gradient.
@@ -530,20 +533,20 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         sources: &[Source],
         receivers: &[u32],
         deadline: Instant,
-    ) -> Result<()> {
-        S::sync(self, mesh, sources, receivers, deadline)
+    ) -> Result<(), TrainerError> {
+        self.serve(|this| S::sync(this, mesh, sources, receivers, deadline))
     }
 
-    fn commit_sync(&mut self) -> Result<()> {
-        S::commit_sync(self)
+    fn commit_sync(&mut self) -> Result<(), TrainerError> {
+        self.serve(|this| S::commit_sync(this))
     }
 
-    fn load(&mut self, checkpoint: &Path) -> Result<Step> {
-        self.read_checkpoint(checkpoint)
+    fn load(&mut self, checkpoint: &Path) -> Result<Step, TrainerError> {
+        self.serve(|this| this.read_checkpoint(checkpoint))
     }
 
-    fn snapshot(&mut self) -> Result<Box<dyn Snapshot>> {
-        self.stage_checkpoint()
+    fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, TrainerError> {
+        self.serve(|this| this.stage_checkpoint())
     }
 
     fn validate(
@@ -551,15 +554,17 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         mesh: &mut dyn Communicator,
         abort: &dyn Fn() -> bool,
         deadline: Instant,
-    ) -> Result<Option<f64>> {
-        let cx = &mut Context { comm: mesh, abort, deadline };
-        if self.body.exists {
-            let reports = self.rank == 0 && !self.body.settled;
-            self.run_body(cx)?;
-            return Ok(self.progress().validated.filter(|_| reports));
-        }
-        let loss = self.run_validation(cx)?;
-        Ok((self.rank == 0).then_some(loss))
+    ) -> Result<Option<f64>, TrainerError> {
+        self.serve(|this| {
+            let cx = &mut Context { comm: mesh, abort, deadline };
+            if this.body.exists {
+                let reports = this.rank == 0 && !this.body.settled;
+                this.run_body(cx)?;
+                return Ok(this.progress().validated.filter(|_| reports));
+            }
+            let loss = this.run_validation(cx)?;
+            Ok((this.rank == 0).then_some(loss))
+        })
     }
 
     fn finish(
@@ -567,26 +572,29 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         mesh: &mut dyn Communicator,
         abort: &dyn Fn() -> bool,
         deadline: Instant,
-    ) -> Result<FinalReport> {
-        // The worker has written the last checkpoint by now (ST-4).
-        self.replica.set_finishing(true)?;
-        self.settle(mesh, deadline)?;
-        if let Some(report) = self.earlier_end(mesh, deadline)? {
-            return Ok(report);
-        }
-        let cx = &mut Context { comm: mesh, abort, deadline };
-        let monitor = self.replica.monitor.clone();
-        // A script's own loop validates in its body.
-        Monitor::validating(monitor.as_ref(), || self.run_body(cx))?;
-        let has_loss = self.validates() || self.body.exists && self.progress().validated.is_some();
-        let validate = has_loss.then_some(|of: &mut Self, cx: &mut Context| {
-            Monitor::validating(monitor.as_ref(), || of.validate_and_settle(cx))
-        });
-        let loss = self.progress().loss;
-        let (report, checksums) = policy::finish(self, loss, validate, S::final_digests, cx)?
-            .map_err(|diverged| self.diverged(diverged))?;
-        self.final_checksums = checksums;
-        self.end_script(report, mesh, deadline)
+    ) -> Result<FinalReport, TrainerError> {
+        self.serve(|this| {
+            // The worker has written the last checkpoint by now (ST-4).
+            this.replica.set_finishing(true)?;
+            this.settle(mesh, deadline)?;
+            if let Some(report) = this.earlier_end(mesh, deadline)? {
+                return Ok(report);
+            }
+            let cx = &mut Context { comm: mesh, abort, deadline };
+            let monitor = this.replica.monitor.clone();
+            // A script's own loop validates in its body.
+            Monitor::validating(monitor.as_ref(), || this.run_body(cx))?;
+            let has_loss =
+                this.validates() || this.body.exists && this.progress().validated.is_some();
+            let validate = has_loss.then_some(|of: &mut Self, cx: &mut Context| {
+                Monitor::validating(monitor.as_ref(), || of.validate_and_settle(cx))
+            });
+            let loss = this.progress().loss;
+            let (report, checksums) = policy::finish(this, loss, validate, S::final_digests, cx)?
+                .map_err(|diverged| this.diverged(diverged))?;
+            this.final_checksums = checksums;
+            this.end_script(report, mesh, deadline)
+        })
     }
 
     fn final_checksums(&self) -> Option<[String; 2]> {

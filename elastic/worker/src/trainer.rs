@@ -99,14 +99,24 @@ pub(crate) struct EngineTrainer {
     peers: Policy,
     bit_flips: BitFlips,
     failed_starts: u32,
-    /// The kind of the fatal error that is being returned.
-    failure: FailureKind,
-    /// If that error is a failed allocation: whether it was on the device that the layout is for.
-    is_device_full: Cell<Option<bool>>,
+    /// The cause of the fatal error that is being returned.
+    cause: Cell<Cause>,
     /// The layout of this generation, once the ranks have agreed on it.
     layout: Option<(Costs, Evaluation)>,
     /// See [`Retreat::cap`].
     cap: Option<u64>,
+}
+
+/// What [`TrainerError::Fatal`], which holds only text, cannot say.
+#[derive(Clone, Copy, Default)]
+enum Cause {
+    #[default]
+    Other,
+    Kind(FailureKind),
+    /// `is_on_device` if it was the memory that the layout is for.
+    OutOfMemory {
+        is_on_device: bool,
+    },
 }
 
 /// A snapshot whose download the checkpoint writer waits for.
@@ -169,8 +179,7 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings)> {
         rank: 0,
         bit_flips: BitFlips::from_environment(),
         failed_starts: 0,
-        failure: FailureKind::Other,
-        is_device_full: Cell::default(),
+        cause: Cell::default(),
         layout: None,
         cap: None,
     };
@@ -202,27 +211,32 @@ impl EngineTrainer {
         &mut self,
         call: impl FnOnce(&mut Engine) -> Result<T, engine::Error>,
     ) -> Result<T, TrainerError> {
-        use engine::Error::{Data, Ledger, Tokens};
         let engine = self.engine()?;
-        let result = catch_out_of_memory(|| call(engine));
-        self.failure = match result {
-            Err(Data(_) | Ledger(_) | Tokens(_)) => FailureKind::Data,
-            _ => FailureKind::Other,
-        };
-        result.map_err(|error| self.failed(error))
+        catch_out_of_memory(|| call(engine)).map_err(|error| self.failed(error))
+    }
+
+    /// An error that the caller must return, since `failure_kind` and `retreat` get its cause.
+    fn fail(&self, cause: Cause, why: String) -> TrainerError {
+        self.cause.set(cause);
+        TrainerError::Fatal(why)
     }
 
     fn failed(&self, error: engine::Error) -> TrainerError {
+        use engine::Error::{Data, Ledger, Tokens};
         if let Some(failure) = engine::unstable::out_of_memory(&error) {
-            self.is_device_full.set(Some(failure.is_on_gpu || self.device == Device::Host));
+            let is_on_device = failure.is_on_gpu || self.device == Device::Host;
             let layout = self.layout.as_ref().map(|(_, layout)| layout);
-            return TrainerError::Fatal(out_of_memory::explain(&failure, layout, &self.config));
+            let why = out_of_memory::explain(&failure, layout, &self.config);
+            return self.fail(Cause::OutOfMemory { is_on_device }, why);
         }
         match error {
             engine::Error::Collective(error) => TrainerError::Collective(error),
             engine::Error::Model(engine::model::Error::Aborted) => TrainerError::Aborted,
             engine::Error::Checkpoint(error) if error.is_damage() => {
                 TrainerError::Damaged(error.to_string())
+            }
+            Data(_) | Ledger(_) | Tokens(_) => {
+                self.fail(Cause::Kind(FailureKind::Data), error.to_string())
             }
             error => TrainerError::Fatal(error.to_string()),
         }
@@ -286,11 +300,12 @@ impl EngineTrainer {
 
     /// DIV-1: this error fails the job.
     fn diverged(&mut self, diverged: Diverged) -> TrainerError {
-        self.failure = FailureKind::Diverged(diverged.steps);
-        TrainerError::Fatal(diverged.message(
+        let cause = Cause::Kind(FailureKind::Diverged(diverged.steps));
+        let why = diverged.message(
             ". A restart resumes from the last healthy checkpoint: lower optimizer.lr with \
              --job.reconfigure, or raise training.max_rollbacks to skip those batches",
-        ))
+        );
+        self.fail(cause, why)
     }
 
     /// Reports progress, and says whether the generation is over.
@@ -401,7 +416,7 @@ impl Trainer for EngineTrainer {
     fn profile(&self) -> Option<Profile> {
         self.config.profile(
             self.node.clone(),
-            self.usable_gpu_memory().ok()?,
+            self.device.usable_gpu_memory().ok()?,
             Some(self.peak_flops),
         )
     }
@@ -499,12 +514,12 @@ impl Trainer for EngineTrainer {
     }
 
     fn failure_kind(&mut self, _: &str) -> FailureKind {
-        std::mem::take(&mut self.failure)
+        if let Cause::Kind(kind) = self.cause.get() { kind } else { FailureKind::Other }
     }
 
     fn retreat(&mut self) -> Option<Retreat> {
-        let is_device_full = self.is_device_full.take()?;
-        let layout = self.layout.as_ref().filter(|_| is_device_full);
+        let Cause::OutOfMemory { is_on_device } = self.cause.take() else { return None };
+        let layout = if is_on_device { self.layout.as_ref() } else { None };
         let unchanged = Retreat { cap: self.cap, from: None };
         let retreat = layout.map_or(unchanged, |(costs, failed)| costs.retreat(failed));
         self.cap = retreat.cap;
@@ -685,9 +700,9 @@ impl Trainer for EngineTrainer {
             let seed = self.config.training.seed;
             if mesh.rank() == 0 {
                 // The run is as good without a sample, whatever is wrong with the tokenizer.
-                let text = self.call(|engine| Ok(sample(engine, seed))).ok().flatten();
-                self.is_device_full.take();
-                report.sample = text.unwrap_or_default().trim().into();
+                let engine = self.engine()?;
+                let text = catch_out_of_memory(|| Ok::<_, engine::Error>(sample(engine, seed)));
+                report.sample = text.ok().flatten().unwrap_or_default().trim().into();
             }
         }
         Ok(report)

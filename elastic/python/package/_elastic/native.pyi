@@ -7,7 +7,6 @@ HEADER_LIMIT: int
 NCCL_ENVIRONMENT: list[tuple[str, str]]
 # The optimizers of shard=True, with the names of their state tensors.
 OPTIMIZER_STATE: dict[str, list[str]]
-OUT_OF_MEMORY: str
 UNSAVABLE: str
 
 class Worker:
@@ -49,3 +48,4 @@ def untrained_tokens(
     folder: str, size: int, trained: list[int], read: Callable[[list[int]], list[list[float]]]
 ) -> str | None: ...
 def upload(source: str, bucket: str, name: str, seconds: float | None) -> None: ...
+def says_out_of_memory(text: str) -> bool: ...

@@ -42,8 +42,9 @@ pub(crate) use self::{lockstep::Collectives, rounds::RoundTrial, update::Plan};
 use crate::{
     block::{Block, Device},
     checkpoint::stored_dtype,
+    failure::fatal,
     replica::Replica,
-    trainer::{Result, fatal},
+    trainer::Result,
 };
 
 /// The indexes into a [`Both`], and into [`state::parts_of`].

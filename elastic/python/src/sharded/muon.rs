@@ -11,7 +11,8 @@ use super::Shards;
 use crate::{
     block::{self, Blocks},
     calls::Muon,
-    trainer::{Result, ScriptTrainer, failed, fatal},
+    failure::{failed, fatal},
+    trainer::{Result, ScriptTrainer},
 };
 
 const BALLOT_LIMIT: usize = 1 << 20;

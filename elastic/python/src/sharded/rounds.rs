@@ -24,9 +24,10 @@ use transport::collective::{Communicator, unstable::GpuFault};
 
 use super::Shards;
 use crate::{
-    exceptions::{OUT_OF_MEMORY, Task},
+    exceptions::Task,
+    failure::{Failure, failed},
     strategy::Strategy,
-    trainer::{Result, ScriptTrainer, failed},
+    trainer::{Result, ScriptTrainer},
 };
 
 /// Rounds are turned off if they raise an exception twice within so many steps.
@@ -253,7 +254,7 @@ impl ScriptTrainer<Shards> {
                  variable around a call of the model and restores it afterwards, which interleaved \
                  micro-batches mix up: set parallelism.fsdp_max_micro_batches = 1"
             );
-            return Err(self.fail_job(FailureKind::Script, why));
+            return Err(Failure::new(FailureKind::Script, why));
         }
         // If a rank could not run the trial now, the trial stays due.
         let Some(all) = all.into_iter().collect::<Option<Vec<_>>>() else { return Ok(()) };
@@ -312,7 +313,7 @@ impl ScriptTrainer<Shards> {
         let first =
             all.iter().enumerate().find_map(|(rank, (raised, _))| Some((rank, raised.as_ref()?)));
         let Some((rank, raised)) = first else { return Ok(false) };
-        let is_out_of_memory = raised.signature == OUT_OF_MEMORY;
+        let is_out_of_memory = raised.is_out_of_memory;
         if all.iter().any(|(_, has_dead_gpu)| *has_dead_gpu) || (size == 1 && !is_out_of_memory) {
             return Ok(false);
         }

@@ -24,8 +24,9 @@ use super::{Declared, FROZEN, Shards, TRAINED, lockstep::Both};
 use crate::{
     block::Block,
     checkpoint::stored_dtype,
+    failure::{Failure, failed},
     replica::Raised,
-    trainer::{Result, ScriptTrainer, failed},
+    trainer::{Result, ScriptTrainer},
 };
 
 impl Shards {
@@ -204,7 +205,7 @@ impl ScriptTrainer<Shards> {
             Err(Failed::Shards(error)) => return Err(failed(error)),
             Err(Failed::Script(why)) => {
                 let why = format!("{SCRIPT_FAILED} while the weights were initialized: {why}");
-                return Err(self.fail_job(FailureKind::Script, why));
+                return Err(Failure::new(FailureKind::Script, why));
             }
         }
         Ok(self.replica.forget_sources()?)

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use actors::worker::TrainerError;
 use job::shares::TreeNode;
 use shards::{
     Buffer, Cluster, Sharded,
@@ -22,9 +21,10 @@ use crate::{
     block::{self, Block},
     control::gather,
     exceptions::Task,
+    failure::{Failure, failed, fatal},
     step::{Loss, SEQUENCE_PARTS},
     strategy::Strategy,
-    trainer::{Result, ScriptTrainer, failed, fatal},
+    trainer::{Result, ScriptTrainer},
 };
 
 /// The most bytes of one rank's [`Notes`].
@@ -53,12 +53,12 @@ impl Shards {
             Err(error) if self.keeps && is_device_full(&error) => {
                 self.sizing.stop_keeping(self.mesh);
                 tracing::warn!(%error, "no longer keeping the weights gathered");
-                Err(TrainerError::Aborted)
+                Err(Failure::aborted())
             }
             Err(error) if self.round_size > 1 && is_device_full(&error) => {
                 let limit = self.sizing.halve(self.round_size, self.mesh);
                 tracing::warn!(%error, limit, "making rounds smaller");
-                Err(TrainerError::Aborted)
+                Err(Failure::aborted())
             }
             result => result.map_err(failed),
         }
@@ -163,7 +163,7 @@ impl ScriptTrainer<Shards> {
         let mut trained = Vec::new();
         for round in self.strategy.rounds.clone() {
             if (cx.abort)() {
-                return Err(TrainerError::Aborted);
+                return Err(Failure::aborted());
             }
             trained.extend(self.run_round(&round, cx.deadline)?);
         }

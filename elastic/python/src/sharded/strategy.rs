@@ -37,9 +37,10 @@ use super::{
 use crate::{
     block::Block,
     exceptions::Task,
+    failure::{failed, fatal},
     replica::{Raised, Replica},
     strategy::{Strategy, Subgroups},
-    trainer::{Result, ScriptTrainer, failed, fatal},
+    trainer::{Result, ScriptTrainer},
 };
 
 /// A snapshot that is still being copied to the host. The checkpoint writer waits for the copy.

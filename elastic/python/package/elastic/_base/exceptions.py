@@ -9,8 +9,6 @@ import torch
 
 from _elastic import launch, native
 
-# cudaErrorMemoryAllocation, from an allocation outside PyTorch's allocator.
-CUDA_OUT_OF_MEMORY = 2
 LESS_MEMORY = (
     "To need less memory, lower per_device_train_batch_size or local_batch_size, shorten the "
     "longest samples, use activation checkpointing, or shard the model over more GPUs"
@@ -30,29 +28,34 @@ class Raised(NamedTuple):
     # Equal for exceptions that have the same cause.
     signature: str
     traceback: str
+    # An allocation has failed, and not in code that may have changed half of the state.
+    is_out_of_memory: bool
 
 
 def describe(error: BaseException) -> Raised:
     summary = launch.summarize(error)
-    if is_out_of_memory(error):
+    if has_no_room := is_out_of_memory(error):
         summary = f"{summary.rstrip('. ')}. {LESS_MEMORY}"
         # The signature omits the failing line, which depends on how much memory a GPU has free.
-        signature = native.OUT_OF_MEMORY
+        signature = "out of memory"
     elif isinstance(error, Unsavable):
         signature = native.UNSAVABLE
     else:
         frames = traceback.extract_tb(error.__traceback__)[-1:]
         signature = repr([type(error).__name__, *((frame.name, frame.lineno) for frame in frames)])
-    fields = (summary, signature, "".join(traceback.format_exception(error)))
-    return Raised(*(field.encode(errors="replace").decode() for field in fields))
+    lines = "".join(traceback.format_exception(error))
+    return Raised(printable(summary), printable(signature), printable(lines), has_no_room)
+
+
+def printable(text: str) -> str:
+    """Replaces lone surrogates, which Rust's strings cannot hold."""
+    return text.encode(errors="replace").decode()
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    if type(error).__name__ == "AcceleratorError":
-        return getattr(error, "error_code", None) == CUDA_OUT_OF_MEMORY
     if isinstance(error, torch.OutOfMemoryError | MemoryError):
         return True
-    return isinstance(error, RuntimeError) and "DefaultCPUAllocator: can't allocate" in str(error)
+    return isinstance(error, RuntimeError) and native.says_out_of_memory(printable(str(error)))
 
 
 def shared(error: BaseException) -> BaseException:

@@ -206,7 +206,7 @@ class Loop:
         raised = self.script.explain(error or RuntimeError(why))
         if not is_shared(error):
             # The body may have changed half of the state, so a lack of memory must not save it.
-            raised = raised._replace(signature=f"{raised.signature} in the body")
+            raised = raised._replace(is_out_of_memory=False)
         self.paused = Pause(raised=raised)
 
     def set_rank(self, rank: int, is_new: bool = False) -> None:
