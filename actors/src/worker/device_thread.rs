@@ -70,6 +70,8 @@ struct Device {
     blocked_before: Duration,
     /// Whether the generation trains, or only saves.
     trains: bool,
+    /// An allocation has failed since the latest step.
+    has_run_out: bool,
     stages: Stages,
     links: Links,
     /// As last reported.
@@ -154,6 +156,7 @@ impl DeviceThread {
             mesh: None,
             blocked_before: Duration::ZERO,
             trains: false,
+            has_run_out: false,
             stages: Stages::default(),
             health: Health::default(),
             rise: None,
@@ -270,8 +273,7 @@ impl Device {
             Some(host) => host,
             None => connected(self.mesh.as_deref_mut())?,
         };
-        let flags = mesh.all_gather_bytes(&[flag.into()], 1, deadline)?;
-        Ok(Output::Agreed(flags.iter().all(|flag| *flag == [1])))
+        all_agree(mesh, flag, deadline).map(Output::Agreed)
     }
 
     fn start_backend(&mut self, deadline: Instant) -> Result<Output, TrainerError> {
@@ -281,9 +283,13 @@ impl Device {
         // Before anything can fail, so that no later generation finds them.
         let ready =
             connecting.and_then(|connecting| Some((connecting.abort.clone(), connecting.join()?)));
+        let mesh = connected(self.host.as_mut())?;
         if self.trains {
-            let mesh = connected(self.host.as_mut())?;
             self.links.before_backend(&mut Context { mesh, trainer, driver })?;
+        } else if !all_agree(mesh, !self.has_run_out, deadline)? {
+            // MEM-3: NCCL and its buffers may be what does not fit, so the shards travel over TCP.
+            self.mesh = self.host.take().map(|host| Box::new(host) as _);
+            return Ok(Output::Done);
         }
         let mesh = match ready {
             Some((abort, Connected { mesh, recorder })) => {
@@ -398,6 +404,7 @@ impl Device {
 
     fn apply(&mut self, verdict: &[u8]) -> Result<Output, TrainerError> {
         let applied = self.trainer.apply(verdict)?;
+        self.has_run_out = false;
         if self.trainer.skipped_spike() {
             self.thread.driver.report(FromWorker::SpikeSkipped(applied.step));
         }
@@ -474,7 +481,9 @@ impl Device {
                 if let Some(fault) = GpuFault::find().filter(|fault| !is_bug(fault)) {
                     gpu_fault::crash(&self.thread.driver, &fault, &why);
                 }
-                return match self.trainer.retreat() {
+                let retreat = self.trainer.retreat();
+                self.has_run_out |= retreat.is_some();
+                return match retreat {
                     Some(retreat) => Input::OutOfMemory(retreat, kind, why),
                     None => Input::Failed(kind, why),
                 };
@@ -528,4 +537,14 @@ fn abort_check(driver: &Driver) -> impl Fn() -> bool {
 
 fn connected<T>(part: Option<T>) -> Result<T, TrainerError> {
     part.ok_or_else(|| TrainerError::Fatal("internal error: the rank has no mesh".into()))
+}
+
+/// Whether every rank's `flag` is set.
+fn all_agree(
+    mesh: &mut dyn Communicator,
+    flag: bool,
+    deadline: Instant,
+) -> Result<bool, TrainerError> {
+    let flags = mesh.all_gather_bytes(&[flag.into()], 1, deadline)?;
+    Ok(flags.iter().all(|flag| *flag == [1]))
 }

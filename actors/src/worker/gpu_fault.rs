@@ -4,7 +4,7 @@
 //! Whichever call saw that first, the worker crashes. Its agent then checks the GPU and starts a
 //! new process, and the crash counts against `elastic.max_node_failures`.
 
-use std::{fmt::Display, time::Duration};
+use std::fmt::Display;
 
 use job::unstable::FromWorker;
 use transport::collective::unstable::GpuFault;
@@ -13,14 +13,10 @@ use super::{driver::Driver, rank};
 
 const EXIT_CODE: i32 = 1;
 
-/// Time for the report to reach the agent before the exit does.
-const LAST_REPORT: Duration = Duration::from_millis(100);
-
 /// Ends the process. The protocol never learns of `error`, so no peer or link is accused of it.
 pub(super) fn crash(driver: &Driver, fault: &GpuFault, error: &dyn Display) -> ! {
     tracing::error!(%fault, %error, "the worker failed");
     driver.report(FromWorker::Crashed(fault.to_string()));
-    std::thread::sleep(LAST_REPORT);
     driver.tell_rank(rank::Message::Exit(EXIT_CODE));
     loop {
         std::thread::park();

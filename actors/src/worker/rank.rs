@@ -230,7 +230,12 @@ impl Actor for Rank {
                 Some(stage) => _ = stage.send_message(stage::Message::Panicked(why)),
                 None => self.crash(driver, format!("panic: {why}")).await,
             },
-            Message::Exit(code) => _ = self.exit.try_send(code),
+            Message::Exit(code) => {
+                if code != 0 {
+                    tokio::time::sleep(LAST_REPORT).await;
+                }
+                _ = self.exit.try_send(code);
+            }
         }
         Ok(())
     }

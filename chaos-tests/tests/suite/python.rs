@@ -135,7 +135,7 @@ fn guides() {
 
 #[test]
 fn finetune() {
-    pytest(&["test_finetune.py", "test_memory.py"]);
+    pytest(&["test_finetune.py", "test_memory.py", "test_unfit_mesh.py"]);
 }
 
 #[test]

@@ -43,6 +43,7 @@ mod sized_fleet;
 mod slow_storage;
 mod spot;
 mod storage_views;
+mod unfit_mesh;
 mod waiting;
 mod waves;
 mod worker_errors;

@@ -1,12 +1,21 @@
 //! MEM-1: a rank that runs out of memory costs a pause. If that cannot be helped, no step is lost.
 
-use job::{activity::Phase, spec::Sharding, unstable::Event};
+use job::{activity::Phase, failure::FailureKind, spec::Sharding, unstable::Event};
 use world::{Random, Settings, unstable::MemoryFault};
 
 use crate::{
     layout,
     scripted::{SECOND, Script, endless},
     seeds,
+};
+
+pub(crate) const HOPELESS: MemoryFault = MemoryFault {
+    phase: Phase::Computing,
+    retreats: 0,
+    is_hopeless: true,
+    fits: None,
+    is_late: false,
+    kind: FailureKind::Other,
 };
 
 /// A job of four nodes that has trained, and some of its nodes.
@@ -30,7 +39,12 @@ fn mem_1_a_retreat_blames_no_node() {
         let (mut job, nodes) = job(seed, &mut random, 4);
         let phases = [Phase::Computing, Phase::Applying, Phase::Saving, Phase::Resharding];
         let phase = phases[seed as usize % phases.len()];
-        let fault = MemoryFault { phase, retreats: random.range(1, 6) as u32, is_hopeless: false };
+        let fault = MemoryFault {
+            phase,
+            retreats: random.range(1, 6) as u32,
+            is_hopeless: false,
+            ..HOPELESS
+        };
         nodes.iter().for_each(|node| job.world.set_memory_fault(*node, fault));
         if phase == Phase::Resharding || random.percent(30) {
             let other = (0..4).find(|node| !nodes.contains(node));
@@ -67,7 +81,7 @@ fn mem_1_a_node_without_a_smaller_layout_fails_only_after_a_save() {
         let mut random = Random::new(seed);
         let (mut job, nodes) = job(seed, &mut random, 1_000_000);
         let retreats = random.range(0, 2) as u32;
-        let fault = MemoryFault { phase: Phase::Computing, retreats, is_hopeless: true };
+        let fault = MemoryFault { retreats, ..HOPELESS };
         nodes.iter().for_each(|node| job.world.set_memory_fault(*node, fault));
         let (mut saved, mut has_failed) = (0, false);
         let limit = job.world.now() + 60 * SECOND;
@@ -95,7 +109,8 @@ fn mem_1_a_node_without_a_smaller_layout_fails_only_after_a_save() {
 fn mem_1_a_retreat_repeats_the_save_that_it_interrupts() {
     for seed in seeds(0..20) {
         let (mut job, nodes) = job(seed, &mut Random::new(seed), 30);
-        let fault = MemoryFault { phase: Phase::Saving, retreats: 1, is_hopeless: false };
+        let fault =
+            MemoryFault { phase: Phase::Saving, retreats: 1, is_hopeless: false, ..HOPELESS };
         job.world.set_memory_fault(nodes[0], fault);
         let saved = job.checkpoint();
         assert!((31..40).contains(&saved), "seed={seed}: step {saved}");
@@ -108,7 +123,7 @@ fn mem_1_the_replicas_of_a_rank_whose_update_fails_save_first() {
         let mut job = Script::new(seed, endless(3, Sharding::Replicated));
         job.until(|job| job.mesh().len() == 3);
         job.train(3);
-        let fault = MemoryFault { phase: Phase::Applying, retreats: 0, is_hopeless: true };
+        let fault = MemoryFault { phase: Phase::Applying, ..HOPELESS };
         job.world.set_memory_fault(seed as usize % 3, fault);
         let (applied, saved) = (job.applied, job.checkpoint());
         let has_failed = job.event(|event| match event {
@@ -125,7 +140,7 @@ fn job_that_cannot_reshard(seed: u64) -> Script {
     let mut job = Script::new(seed, Settings { max_nodes: 4, ..endless(3, sharding) });
     job.until(|job| job.mesh().len() == 3);
     job.train(3);
-    let fault = MemoryFault { phase: Phase::Resharding, retreats: 0, is_hopeless: true };
+    let fault = MemoryFault { phase: Phase::Resharding, ..HOPELESS };
     (0..3).for_each(|node| job.world.set_memory_fault(node, fault));
     job
 }
@@ -167,12 +182,49 @@ fn mem_1_a_job_trains_on_if_its_leader_dies_while_ranks_run_out_of_memory() {
         let (mut job, nodes) = job(seed, &mut random, 4);
         let phases = [Phase::Computing, Phase::Applying, Phase::Saving, Phase::Resharding];
         let (phase, retreats) = (phases[seed as usize % phases.len()], random.range(1, 3) as u32);
-        let fault = MemoryFault { phase, retreats, is_hopeless: random.percent(50) };
+        let fault = MemoryFault { phase, retreats, is_hopeless: random.percent(50), ..HOPELESS };
         job.world.set_memory_fault(nodes[0], fault);
         job.wait(random.range(0, SECOND));
         for leader in job.world.leaders() {
             job.world.kill_agent(leader, /* loses_disk */ false);
         }
         job.train(20);
+    }
+}
+
+#[test]
+fn mem_3_a_worker_with_the_last_copy_of_a_shard_is_restarted_only_after_a_save() {
+    for seed in seeds(0..10) {
+        let mut job = Script::new(seed, endless(3, Sharding::Zero3));
+        job.world.peer_copies = false;
+        job.until(|job| job.mesh().len() == 3);
+        job.train(3);
+        let fault = MemoryFault { kind: FailureKind::Crashed, ..HOPELESS };
+        job.world.set_memory_fault(seed as usize % 3, fault);
+        job.events.clear();
+        job.train(5);
+        let mut restored = job.events.iter().filter_map(|event| match event {
+            Event::Sealed { restore, .. } => Some(restore.0),
+            Event::NodeEvicted { .. } => panic!("seed={seed}: {event:?}"),
+            _ => None,
+        });
+        assert!(restored.clone().count() > 1 && restored.all(|step| step >= 3), "seed={seed}");
+    }
+}
+
+#[test]
+fn obs_4_a_state_that_was_lost_is_not_called_saved() {
+    for seed in seeds(0..10) {
+        let mut job = Script::new(seed, endless(3, Sharding::Zero3));
+        job.world.peer_copies = false;
+        job.until(|job| job.mesh().len() == 3);
+        job.train(3);
+        job.world.set_memory_fault(0, MemoryFault { phase: Phase::Applying, ..HOPELESS });
+        assert_eq!(job.seal(), 0, "seed={seed}");
+        let reason = job.event(|event| match event {
+            Event::Planned { reason, .. } => Some(reason),
+            _ => None,
+        });
+        assert_eq!(reason, "no rank has a newer state to save", "seed={seed}");
     }
 }

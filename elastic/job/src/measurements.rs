@@ -72,7 +72,7 @@ pub struct Shortage {
     pub generation: Generation,
     /// The last step that it has applied.
     pub step: Step,
-    /// It has failed in the transfer of the state, so every rank still has its old shard.
+    /// It has failed before the transfer of the state ended, so every rank has its old shards.
     pub in_transfer: bool,
     pub retreat: Retreat,
 }

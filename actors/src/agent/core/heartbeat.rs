@@ -53,6 +53,7 @@ impl AgentCore {
             rises: self.workers.rises(),
             stops_after_save: self.workers.stops_after_save,
             shortage: self.workers.shortage,
+            unfit_ranks: self.workers.unfit_ranks,
             diagnosis: self.workers.diagnosis.clone().filter(|it| it.generation == generation),
             checksums: self.workers.checksums.clone(),
             measurements: self.workers.meter.latest.clone(),

@@ -8,6 +8,7 @@
 
 mod background;
 pub(crate) mod io;
+mod memory;
 mod operation;
 mod restore;
 mod save_timer;
@@ -25,10 +26,7 @@ use job::{
     report::{Position, ResumeTiming, Sealed},
     spec::{JobSpec, SELF_MANAGED},
     storage::Retry,
-    unstable::{
-        Assignment, FromWorker, JobSettings, ToWorker,
-        cost::{Retreat, Shortage},
-    },
+    unstable::{Assignment, FromWorker, JobSettings, ToWorker},
 };
 
 use super::{STUCK, Settings};
@@ -38,8 +36,6 @@ pub use operation::{Failure, Operation, Output, SaveId};
 /// Heartbeat intervals between two samples.
 pub const BEATS_PER_SAMPLE: u32 = 3;
 const UNKNOWN_RANK: u32 = u32::MAX;
-/// How often a rank without enough memory asks in vain for a save, before it fails anyway.
-const MAX_SAVE_REQUESTS: u32 = 3;
 
 /// What the driver sees of the running operation.
 #[derive(Clone, Copy, Debug, Default)]
@@ -135,6 +131,8 @@ pub struct Protocol {
     committed: Option<Step>,
     /// A saved step, and how often the rank has since run out of memory and asked for a save.
     save_requests: (Step, u32),
+    /// The size of the largest new mesh that has run out of memory here since the latest step.
+    unfit_ranks: u32,
     background: background::Background,
     save_timer: save_timer::SaveTimer,
     save_kind: save_timer::Kind,
@@ -193,6 +191,7 @@ impl Protocol {
             interrupted: false,
             committed: None,
             save_requests: (Step(0), 0),
+            unfit_ranks: 0,
             operations: 0,
             now: Duration::ZERO,
             effects: Vec::new(),
@@ -358,6 +357,7 @@ impl Protocol {
             }
             (Operation::Apply(verdict), Output::Applied(applied, communication)) => {
                 self.held.apply(applied.step, verdict);
+                self.unfit_ranks = 0;
                 self.on_applied(&applied, communication);
             }
             (Operation::CheckIntegrity, _) => self.on_integrity_checked(),
@@ -409,41 +409,6 @@ impl Protocol {
                 }
             }
         }
-        self.run(Operation::Leave);
-    }
-
-    /// MEM-1: the rank repeats its work in a smaller layout. If there is none, it does so after a
-    /// save, and fails only once its step is saved.
-    fn on_out_of_memory(&mut self, retreat: Retreat, kind: FailureKind, why: String) {
-        // A rank that has yet to receive the state speaks for those that hold it.
-        let step = match self.source().as_deref() {
-            Some(Restore::Live { step, .. }) => self.held.step.max(*step),
-            _ => self.held.step,
-        };
-        let saved = self.committed.unwrap_or_default().max(self.held.loaded);
-        let requests = if self.save_requests.0 == saved { self.save_requests.1 } else { 0 };
-        let was_applying =
-            matches!(self.state, State::Running(Operation::Apply(_) | Operation::CatchUp(_)));
-        // A failed update has lost the rank's state, so only other ranks can have it.
-        let is_alone = self.member.as_ref().is_none_or(|member| member.plan.members.len() == 1);
-        let is_unsaved = self.spec.checkpoints && step > saved && !(was_applying && is_alone);
-        let may_save = is_unsaved && requests < MAX_SAVE_REQUESTS;
-        let (Some((generation, _)), State::Running(operation), true) =
-            (self.place(), &self.state, retreat.from.is_some() || may_save)
-        else {
-            return self.on_failure(Failure::Fatal(why), kind);
-        };
-        let in_transfer = matches!(operation, Operation::Restore(_));
-        if matches!(operation, Operation::CheckIntegrity | Operation::Snapshot { .. }) {
-            self.save_timer.repeat(self.save_kind);
-        }
-        if matches!(operation, Operation::Snapshot { .. }) {
-            self.end_upload();
-        }
-        self.held.prepared &= !was_applying;
-        self.save_requests = (saved, requests + u32::from(retreat.from.is_none()));
-        let shortage = Shortage { generation, step, in_transfer, retreat };
-        self.report(FromWorker::OutOfMemory(shortage, why));
         self.run(Operation::Leave);
     }
 

@@ -42,6 +42,7 @@ mod simulated {
     mod speed;
     mod streams;
     mod transfers;
+    mod unfit_mesh;
 }
 
 /// The job of examples/pretrain-8b-spot.toml on the real NCCL, through silent deaths, pauses and

@@ -70,6 +70,8 @@ pub struct StateExt {
     pub(super) layout_changes: Vec<Timestamp>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) sealed_mesh: Option<Mesh>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) last_mesh: Option<crate::state::LastMesh>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) sealed_to_save: bool,
     #[serde(skip_serializing_if = "NonWriters::is_empty")]
@@ -134,6 +136,7 @@ conversions! {
         failure, all_left, saved, recovery, leavers, rise, checksums, hosts, worker_errors, excused,
         evicted_leavers, left_out, origin, shards, plan_cause, layout_changes, sealed_mesh,
         sealed_to_save, idle_seals, non_writers, overview, storage_error, standbys, distrusted,
+        last_mesh,
     ],
 }
 

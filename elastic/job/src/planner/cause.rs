@@ -411,7 +411,7 @@ fn graceful_change(situation: &Situation) -> Option<Cause> {
     let reason = match save {
         _ if state.phase == Phase::Stopping => Some(stop_reason(state).into()),
         Some(Save::Failed(step, why)) => Some(format!("step {step} was not saved: {why}")),
-        Some(_) if leaving.is_empty() => Some("the state is saved".into()),
+        Some(_) if leaving.is_empty() => Some(result_of_save(state).into()),
         None if next.purpose == Purpose::SaveAndStop => Some(situation.before_leaving("saving")),
         // A node that hands over its state stays until another one has it.
         None if leaving.is_empty() || next.ranks == plan.members => None,
@@ -510,6 +510,15 @@ impl Situation<'_> {
             true => format!("{doing}, because {}", self.who_leaves()),
             false => format!("{doing} before {}", self.who_leaves()),
         }
+    }
+}
+
+/// MEM-3: a plan to save also ends if its ranks turn out to hold nothing that needs a checkpoint.
+fn result_of_save(state: &JobState) -> &'static str {
+    match progress::restores_from_memory(state) && state.checkpoints.contains_key(&state.committed)
+    {
+        true => "the state is saved",
+        false => "no rank has a newer state to save",
     }
 }
 

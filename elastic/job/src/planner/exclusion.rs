@@ -12,7 +12,7 @@ use crate::{
     NodeId,
     plan::Member,
     planner::{
-        growth,
+        growth, memory,
         pool::{Exclusion, Pool, Reason, eligible},
         ranks::{by_node, has_writer, is_leaving, is_suspect, workers_of_plan},
         step_time::step_time,
@@ -31,7 +31,8 @@ pub(super) fn wanted(state: &JobState, view: &View) -> Vec<Member> {
     fastest(state, view).ranks(state, view).to_vec()
 }
 
-/// The [`eligible`] workers, less those of non-writers and of slow, unproven or incomplete nodes.
+/// The [`eligible`] workers, less those of non-writers, of slow, unproven or incomplete nodes, and
+/// of joiners that do not fit.
 pub(super) fn fastest(state: &JobState, view: &View) -> Pool {
     let is_possible = |all: &Pool, rest: &Pool| all.can_shrink_to(state, view, rest);
     let is_faster =
@@ -44,9 +45,10 @@ pub(super) fn fastest(state: &JobState, view: &View) -> Pool {
     // Try to drop the incomplete standbys, then the incomplete members, and then both together.
     let (members, others) =
         incomplete.iter().cloned().partition(|found| trains(state, &found.node));
-    [others, members, incomplete]
+    let pool = [others, members, incomplete]
         .into_iter()
-        .fold(pool, |pool, found| pool.exclude(found, is_faster))
+        .fold(pool, |pool, found| pool.exclude(found, is_faster));
+    memory::exclude_joiners(state, view, pool)
 }
 
 /// Drops the nodes that cannot write. If some must stay, drops them one at a time until the mesh

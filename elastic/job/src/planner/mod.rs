@@ -17,8 +17,8 @@
 //! |---|---|
 //! | The plan | `planning`, `cause`, `next_mesh` |
 //! | The other questions | `adoption`, `agreement`, `health`, `hosts`, `membership`, `reforming`, `ending`, `sealing`, `standbys` |
-//! | Where the state goes | `evacuation`, `handover`, `idle`, `savers`, `memory`, `absence` |
-//! | Who may train | `exclusion`, `writers`, `pool`, `mesh`, `worker_errors`, `broken_links` |
+//! | Where the state goes | `evacuation`, `handover`, `idle`, `savers`, `absence` |
+//! | Who may train | `exclusion`, `memory`, `writers`, `pool`, `mesh`, `worker_errors`, `broken_links` |
 //! | What a mesh costs | `growth`, `step_time`, `layout` |
 //! | Who holds what | `cover`, `donors`, `uploads`, `holdings`, `checkpoints` |
 //! | What is known | `progress`, `ranks`, `view`, `pricing` |

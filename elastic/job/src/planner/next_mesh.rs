@@ -69,13 +69,15 @@ pub(super) fn next_mesh(state: &JobState, view: &View, limits: &Limits) -> NextM
     let pool = exclusion::fastest(state, view);
     let mut ranks = pool.ranks(state, view).to_vec();
     let mut enough = can_train(state, view, &ranks);
+    let lacks_memory = memory::awaits_save(state, view, &pool);
     if (enough || !state.spec.checkpoints)
+        && !lacks_memory
         && let Some(with_leavers) = handover::ranks(state, view, &ranks)
     {
         enough |= can_train(state, view, &with_leavers);
         ranks = with_leavers;
     } else if handover::needs_save(state, view, if enough { &ranks } else { &[] })
-        || memory::awaits_save(state, view)
+        || lacks_memory
         || (enough && writers_save_alone(state, view, &ranks))
         || (!enough && idle::saves_while_waiting(state, view, limits))
         || (!enough && writers::is_intact_handover(state, view))

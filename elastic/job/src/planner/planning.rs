@@ -19,6 +19,7 @@ use crate::{
     },
     report::WorkerState,
     shares::Shares,
+    state::LastMesh,
     unstable::{Command, Decision, JobState, NewPlan, PlanCause},
 };
 
@@ -103,9 +104,10 @@ fn new_plan(
     entropy: [u8; 32],
 ) -> NewPlan {
     let only_saves = purpose == Purpose::SaveAndStop;
-    let old = memory::old_mesh(state, view).filter(|(ranks, _)| only_saves && *ranks == members);
-    let mesh =
-        old.map(|(_, mesh)| mesh).or_else(|| layout::planned(state, view, &members, only_saves));
+    let mesh = match memory::in_place(state, view, &members) {
+        Some(LastMesh { layout: Some(layout), .. }) if only_saves => Some(*layout),
+        _ => layout::planned(state, view, &members, only_saves),
+    };
     let shares = mesh.map(|mesh| {
         let micro_batches = state.micro_batches;
         let micro_batches = micro_batches.unwrap_or(state.spec.parallel.micro_batches(mesh));

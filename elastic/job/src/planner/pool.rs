@@ -52,6 +52,8 @@ pub(super) enum Reason {
     Incomplete { ready: u32, slots: u32 },
     /// It cannot write to the checkpoint folder (STORE-2).
     CannotWrite { ready: u32, why: String },
+    /// When it joined, a mesh of so many ranks ran out of memory on this node (MEM-2).
+    OutOfMemory { on: NodeId, ranks: u32 },
 }
 
 /// The workers that a mesh may use.
@@ -250,6 +252,7 @@ impl Reason {
             Self::SlowLink { .. } => "slow_link",
             Self::Incomplete { .. } => "incomplete",
             Self::CannotWrite { .. } => "cannot_write",
+            Self::OutOfMemory { .. } => "out_of_memory",
         }
     }
 }
@@ -275,6 +278,9 @@ impl fmt::Display for Reason {
                 write!(f, "has only {ready} of {slots} workers, and steps are faster without it")
             }
             Self::CannotWrite { why, .. } => write!(f, "cannot write checkpoints: {why}"),
+            Self::OutOfMemory { on, ranks } => {
+                write!(f, "is left out, because a mesh of {ranks} ranks ran out of memory on {on}")
+            }
         }
     }
 }

@@ -59,9 +59,9 @@ pub(super) fn candidates<'a>(
     CANDIDATES.iter().filter_map(move |candidate| candidate(&search))
 }
 
-/// MEM-1: any other mesh would repeat the transfer that has run out of memory.
+/// MEM-2: a transfer has run out of memory, and the last mesh needs none, or the smallest.
 fn before_failed_transfer(&Search { state, view, .. }: &Search) -> Option<Vec<Member>> {
-    memory::old_mesh(state, view).map(|(ranks, _)| ranks)
+    memory::survivors(state, view)
 }
 
 fn holders_that_all_write(Search { state, holders, .. }: &Search) -> Option<Vec<Member>> {
@@ -112,8 +112,8 @@ fn holders_and_standbys_that_write(search: &Search) -> Option<Vec<Member>> {
 
 /// Whether these ranks have room for the state, and no shard would go back to a warned node.
 fn is_harmless(state: &JobState, view: &View, ranks: &[Member]) -> bool {
-    if memory::old_mesh(state, view).is_some_and(|(old, _)| old == ranks) {
-        return true; // They save what they have, in place.
+    if memory::in_place(state, view, ranks).is_some() {
+        return true;
     }
     let has_handed_over = state.sealed_to_save && !state.leavers().is_empty();
     let moves_shards = ranks.iter().map(|member| &member.worker).ne(&state.sealed_members)

@@ -1,9 +1,12 @@
 //! Applies the commands of a generation to the state: its plan, its seal and its first step.
 
+use serde::{Deserialize, Serialize};
+
 use super::{ChainLink, Phase, Standing};
 use crate::{
     Generation, NodeId, Step,
-    plan::{Plan, Purpose, Restore, Seal, Timestamp},
+    mesh::Mesh,
+    plan::{Plan, Purpose, Restore, Seal, Timestamp, WorkerRef},
     report::ResumeTiming,
     shares::Shares,
     unstable::{Event, JobState, NewPlan, PlanCause},
@@ -11,6 +14,14 @@ use crate::{
 
 /// The number of seals kept in `chain`: more than any message or save in flight can refer back to.
 const CHAIN_LIMIT: usize = 4096;
+
+/// The mesh that made the latest step, to which the job can go back (MEM-2).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LastMesh {
+    pub(crate) ranks: Vec<WorkerRef>,
+    /// Its layout, if `sharding = "auto"` chose that.
+    pub(crate) layout: Option<Mesh>,
+}
 
 impl JobState {
     pub(crate) fn accepts_plan(&self, plan: &Plan) -> bool {
@@ -140,8 +151,9 @@ impl JobState {
         let members: Vec<_> = plan.members.iter().map(|member| member.worker.clone()).collect();
         let saves = plan.purpose == Purpose::SaveAndStop;
         // STOP-3: the first snapshot waits for no transfer, unless shards have to move anyway.
-        if saves && !self.sealed_to_save && members == self.sealed_members && !self.reshards(&seal)
-        {
+        let is_last_mesh = self.last_mesh.as_ref().is_some_and(|last| last.ranks == members);
+        let is_same = members == self.sealed_members || is_last_mesh;
+        if saves && !self.sealed_to_save && is_same && !self.reshards(&seal) {
             self.leavers.clear();
         }
         self.sealed_to_save = saves;
@@ -149,6 +161,12 @@ impl JobState {
         self.incidents.seal(&seal, self.committed);
         self.judge_redone_steps(&members, &seal.restore);
         self.committed = restore;
+        // A step that ends after the next plan is never recorded by `resume`.
+        let has_stepped = self.chain.last().is_some_and(|link| restore > link.restore);
+        if (self.last_mesh.is_none() || has_stepped) && !self.sealed_members.is_empty() {
+            let (ranks, layout) = (self.sealed_members.clone(), self.sealed_mesh);
+            self.last_mesh = Some(LastMesh { ranks, layout });
+        }
         self.idle_seals.retain(|link| link.restore == restore);
         self.chain.push(ChainLink { era: self.era, generation: seal.generation, restore });
         if self.chain.len() > CHAIN_LIMIT {
@@ -192,6 +210,7 @@ impl JobState {
         self.count_recovery(step);
         self.forget_broken_links();
         self.left_out.clear();
+        self.last_mesh = None;
         self.worker_errors.on_step(step);
         self.preemptions_in_a_row = 0;
         self.committed = self.committed.max(step);

@@ -139,7 +139,7 @@ impl JobState {
         self.sealed_to_save = inheritance.sealed_to_save;
         self.sealed_members = inheritance.sealed_members;
         self.left_out = inheritance.left_out;
-        self.sealed_mesh = None;
+        (self.sealed_mesh, self.last_mesh) = (None, None);
     }
 }
 

@@ -93,6 +93,8 @@ pub struct JobState {
     pub(crate) layout_changes: Vec<Timestamp>,
     /// The layout of the newest sealed generation, if it was chosen.
     pub(crate) sealed_mesh: Option<Mesh>,
+    /// Known from a seal until the next step.
+    pub(crate) last_mesh: Option<super::LastMesh>,
     /// The newest sealed generation only saves, and so makes no step.
     pub(crate) sealed_to_save: bool,
     /// See [`Self::holders`].
@@ -160,6 +162,7 @@ impl JobState {
             plan_cause: None,
             layout_changes: Vec::new(),
             sealed_mesh: None,
+            last_mesh: None,
             sealed_to_save: false,
             left_out: Vec::new(),
             idle_seals: Vec::new(),

@@ -27,6 +27,7 @@ use serde::{Deserialize, Serialize};
 use crate::{Era, Generation, Step, report::FinalReport};
 
 pub use crate::compat::state::{JobState, Node};
+pub(crate) use generations::LastMesh;
 
 /// A node's membership status.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

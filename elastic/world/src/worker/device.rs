@@ -40,8 +40,10 @@ pub(crate) struct Device {
     /// An injected fault: reading samples fails.
     pub(crate) has_no_data: bool,
     pub(crate) memory_fault: Option<super::MemoryFault>,
+    /// An allocation has failed since its latest step.
+    pub(super) has_run_out: bool,
     /// Whether its generation trains, or only saves.
-    trains: bool,
+    pub(super) trains: bool,
     pub(super) built: bool,
     /// Identifies the current wait. A scheduled event with an older ticket is ignored.
     pub(super) ticket: u64,
@@ -328,6 +330,9 @@ impl World {
 
     /// Applies the effects of an operation whose parts have all ended, and returns its output.
     fn result(&mut self, w: usize, operation: Operation, began: Micros) -> Result<Output, Failure> {
+        if matches!(operation, Operation::StartBackend) && self.saves_without_gpu(w) {
+            self.workers[w].device.shards.wanted.truncate(1); // It makes no peer copies.
+        }
         let worker = &mut self.workers[w];
         let (step, at) = (worker.step(), worker.at);
         Ok(match operation {
@@ -432,6 +437,7 @@ impl World {
 
     fn apply(&mut self, w: usize, verdict: &[u8]) -> Output {
         let worker = &mut self.workers[w];
+        worker.device.has_run_out = false;
         let fits = verdict == worker.step().0.to_le_bytes();
         let step = worker.step().next();
         match (std::mem::take(&mut worker.prepared) && fits, &mut worker.state, worker.lineage) {

@@ -18,6 +18,12 @@ pub struct MemoryFault {
     pub retreats: u32,
     /// Whether the last of them is still too large.
     pub is_hopeless: bool,
+    /// The size of a mesh that does fit. With it, the fault is one of a GPU's memory.
+    pub fits: Option<usize>,
+    /// A resharding fails only once the old shards are freed.
+    pub is_late: bool,
+    /// What the trainer reports.
+    pub kind: FailureKind,
 }
 
 impl MemoryFault {
@@ -28,13 +34,19 @@ impl MemoryFault {
 impl World {
     /// Fails the `operation`, whose work has just ended, if the worker's fault says so.
     pub(super) fn runs_out_of_memory(&mut self, w: usize, operation: &Operation) -> bool {
-        let allocates = !matches!(operation, Operation::Agree(_));
-        let is_due = |fault: &MemoryFault| {
-            allocates
-                && fault.phase == operation.phase()
-                && (fault.retreats > 0 || fault.is_hopeless)
+        let Some(fault) = self.workers[w].device.memory_fault else { return false };
+        let allocates = match operation {
+            Operation::Agree(_) | Operation::Connect { .. } => false,
+            Operation::Barrier => fault.is_late,
+            Operation::Restore(_) => !fault.is_late,
+            _ => true,
         };
-        let Some(fault) = self.workers[w].device.memory_fault.filter(is_due) else { return false };
+        let ranks = self.mesh_of(w).map(|(mesh, _)| mesh.workers.len());
+        let fits = fault.fits.is_some() && (fault.fits == ranks || self.saves_without_gpu(w));
+        let is_due = fault.phase == operation.phase() && (fault.retreats > 0 || fault.is_hopeless);
+        if !allocates || fits || !is_due {
+            return false;
+        }
         let from = (fault.retreats > 0).then(Tradeoffs::default);
         let layout = self.hardware.as_ref().zip(self.state());
         let cap = layout.and_then(|(it, job)| it.costs.retreat(&it.costs.price(job.mesh())).cap);
@@ -46,7 +58,17 @@ impl World {
             (worker.state, worker.prepared) = (None, false);
             worker.device.shards.held.clear();
         }
-        self.drive(w, Input::OutOfMemory(retreat, FailureKind::Other, MemoryFault::TEXT.into()));
+        if matches!(operation, Operation::Barrier) {
+            worker.device.shards.held.clone_from(&worker.device.shards.wanted);
+        }
+        worker.device.has_run_out = true;
+        self.drive(w, Input::OutOfMemory(retreat, fault.kind, MemoryFault::TEXT.into()));
         true
+    }
+
+    /// Whether the worker's generation only saves, and starts no backend after a failed allocation.
+    pub(super) fn saves_without_gpu(&self, w: usize) -> bool {
+        let mut ranks = self.mesh_of(w).into_iter().flat_map(|(mesh, _)| &mesh.workers);
+        !self.workers[w].device.trains && ranks.any(|w| self.workers[*w].device.has_run_out)
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use job::{
     Generation, Step, WorkerId,
+    plan::Purpose,
     report::{FinalReport, Progress, SaveFailed, ShardSaved},
     supervised::Urgency,
     unstable::{FromWorker, supervised::record_message},
@@ -97,6 +98,14 @@ impl Workers {
                 tracing::info!(rank, why, "an allocation has failed");
                 self.meter.on_cap(worker.supervised.report.slot, shortage.retreat.cap);
                 self.shortage = Some(shortage);
+                let trained_in = worker.supervised.report.progress.map(|it| it.generation);
+                if let Some(plan) = &cx.job.plan
+                    && (plan.generation, plan.purpose) == (shortage.generation, Purpose::Train)
+                    && trained_in != Some(plan.generation)
+                    && shortage.retreat.from.is_none()
+                {
+                    self.unfit_ranks = Some(plan.members.len() as u32);
+                }
             }
             FromWorker::LinkRate(rate) => self.meter.on_link(rate),
             FromWorker::SlowLink(rate) => self.meter.on_slow_link(rate),

@@ -1,0 +1,51 @@
+"""unfit.py sharded|replicated FAULT: a job that trains slowly until the file `hurry` exists.
+
+FAULT is `once` (one rank runs out of memory when the file `short` appears), `peers` (NCCL's words
+for that, in any mesh of several ranks), or the MB that the script leaves free on its GPU.
+"""
+
+import json
+import os
+import re
+import sys
+import time
+from pathlib import Path
+
+import torch
+from torch import nn
+
+import elastic
+
+layout, fault = sys.argv[1:]
+ballast = []
+
+
+def ranks():
+    until_seal = Path("outputs/nodes/n1/events.jsonl").read_text().rpartition('"sealed"')[0]
+    return len(json.loads(["[]", *re.findall(r'"mesh":(\[.*?\])', until_seal)][-1]))
+
+
+def loss(model, batch):
+    if not os.path.exists("hurry"):
+        time.sleep(0.2)
+    if fault == "peers" and ranks() > 1:
+        raise RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate`")
+    if fault == "once":
+        try:
+            os.remove("short")
+        except FileNotFoundError:
+            pass
+        else:
+            raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB.")
+    if fault.isdigit() and os.path.exists("short") and not ballast:
+        free = torch.cuda.mem_get_info()[0] - (int(fault) << 20)
+        ballast.append(torch.empty(max(free, 0), dtype=torch.uint8, device="cuda"))
+    return model(batch).square().mean()
+
+
+torch.manual_seed(0)
+width = 1536 if fault.isdigit() else 8
+model = nn.Sequential(*(nn.Linear(width, width) for _ in range(3)))
+optimizer = torch.optim.AdamW(model.parameters())
+sizes = {"steps": 150, "global_batch_size": 3, "local_batch_size": 1}
+elastic.fit(model, optimizer, torch.randn(12, width), loss, shard=layout == "sharded", **sizes)
