@@ -70,8 +70,6 @@ struct Device {
     blocked_before: Duration,
     /// Whether the generation trains, or only saves.
     trains: bool,
-    /// An allocation has failed since the latest step.
-    has_run_out: bool,
     stages: Stages,
     links: Links,
     /// As last reported.
@@ -156,7 +154,6 @@ impl DeviceThread {
             mesh: None,
             blocked_before: Duration::ZERO,
             trains: false,
-            has_run_out: false,
             stages: Stages::default(),
             health: Health::default(),
             rise: None,
@@ -286,7 +283,9 @@ impl Device {
         let mesh = connected(self.host.as_mut())?;
         if self.trains {
             self.links.before_backend(&mut Context { mesh, trainer, driver })?;
-        } else if !all_agree(mesh, !self.has_run_out, deadline)? {
+        } else if trainer.topology() == Topology::Sparse
+            && !all_agree(mesh, !driver.has_run_out(), deadline)?
+        {
             // MEM-3: NCCL and its buffers may be what does not fit, so the shards travel over TCP.
             self.mesh = self.host.take().map(|host| Box::new(host) as _);
             return Ok(Output::Done);
@@ -404,7 +403,6 @@ impl Device {
 
     fn apply(&mut self, verdict: &[u8]) -> Result<Output, TrainerError> {
         let applied = self.trainer.apply(verdict)?;
-        self.has_run_out = false;
         if self.trainer.skipped_spike() {
             self.thread.driver.report(FromWorker::SpikeSkipped(applied.step));
         }
@@ -481,9 +479,7 @@ impl Device {
                 if let Some(fault) = GpuFault::find().filter(|fault| !is_bug(fault)) {
                     gpu_fault::crash(&self.thread.driver, &fault, &why);
                 }
-                let retreat = self.trainer.retreat();
-                self.has_run_out |= retreat.is_some();
-                return match retreat {
+                return match self.trainer.retreat() {
                     Some(retreat) => Input::OutOfMemory(retreat, kind, why),
                     None => Input::Failed(kind, why),
                 };

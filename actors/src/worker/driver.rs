@@ -206,6 +206,11 @@ impl Driver {
         self.to_probe.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// See [`Protocol::has_run_out`].
+    pub(super) fn has_run_out(&self) -> bool {
+        self.protocol.lock().unwrap_or_else(PoisonError::into_inner).has_run_out()
+    }
+
     /// The leaving ranks of the newest sealed generation.
     pub(super) fn leavers(&self) -> MutexGuard<'_, Vec<u32>> {
         self.leavers.lock().unwrap_or_else(PoisonError::into_inner)

@@ -191,3 +191,36 @@ fn mem_2_the_survivors_of_a_loss_save_what_they_hold() {
         draw.expect_save();
     }
 }
+
+#[test]
+fn mem_2_joiners_that_did_not_fit_stay_out_after_a_rollback() {
+    for seed in seeds(0..8) {
+        let mut draw = Draw::with_layout(seed, (Sharding::Zero3, Parallel::default()), true);
+        join(&mut draw, 4);
+        draw.limit(&[2]);
+        draw.until(|event| matches!(event, Event::Resumed { .. }));
+        draw.job.world.peer_copies = false;
+        draw.job.world.vanish(0);
+        draw.job.seal();
+        draw.job.train(3);
+        draw.job.world.vanish(1);
+        draw.job.seal();
+        draw.job.train(3);
+        assert!(!draw.job.events.iter().any(is_fatal), "seed={seed}");
+        assert_eq!(draw.job.mesh().len(), 4, "seed={seed}");
+    }
+}
+
+#[test]
+fn mem_2_a_job_that_has_shrunk_grows_to_the_size_that_did_fit() {
+    for seed in seeds(0..8) {
+        let mut draw = after_failed_join(seed, 0);
+        draw.job.world.vanish(4);
+        draw.job.wait(10 * SECOND);
+        draw.job.world.set_memory_fault(0, MemoryFault { is_hopeless: false, ..HOPELESS });
+        draw.job.world.vanish(1);
+        draw.until(|event| matches!(event, Event::Resumed { .. }));
+        draw.job.world.add_node();
+        draw.job.until(|job| job.mesh().len() == 4 && job.mesh().contains(&5));
+    }
+}

@@ -206,7 +206,8 @@ impl<S: Strategy> ScriptTrainer<S> {
         // The others keep their state, or no copy of it might be left.
         let is_blamed = self.rank == first && !(is_alone && self.failed.is_none());
         self.failed = None;
-        if is_blamed && is_intact {
+        // `on_end` may have merged half of the adapters, and follows the last save.
+        if is_blamed && is_intact && !matches!(task, Task::OnEnd) {
             // MEM-3: its shard may have no copy, so the restart waits for a save.
             return Err(Failure::new(FailureKind::Crashed, raised.summary).out_of_memory(true));
         }

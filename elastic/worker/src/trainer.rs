@@ -211,6 +211,8 @@ impl EngineTrainer {
         &mut self,
         call: impl FnOnce(&mut Engine) -> Result<T, engine::Error>,
     ) -> Result<T, TrainerError> {
+        // The worker drops the error of a load that it has aborted.
+        self.cause.take();
         let engine = self.engine()?;
         catch_out_of_memory(|| call(engine)).map_err(|error| self.failed(error))
     }

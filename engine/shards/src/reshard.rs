@@ -86,7 +86,7 @@ impl<B: Buffer, P: Copy + Debug + PartialEq + Serialize + DeserializeOwned> Stor
             wanted[rank].contains(shard) || shard.layout() == sources[0].shard.layout()
         });
         self.spares.free_inbox();
-        self.only_saves = !comm.is_stream_ordered();
+        self.only_saves = self.compute != B::HOST && !comm.is_stream_ordered();
 
         let (shards, checked) = (self.shards(), self.checked);
         let own = self.progress.map(|progress| Holding { shards, progress, checked, extra });
@@ -139,7 +139,9 @@ impl<B: Buffer, P: Copy + Debug + PartialEq + Serialize + DeserializeOwned> Stor
         rank: usize,
     ) -> Result<()> {
         let wanted = wanted(mesh, cluster.as_deref(), rank);
-        if self.shards() != wanted {
+        // Such a save makes no peer copies, so those that exist may be a leaver's only ones.
+        let keeps_copies = self.only_saves && self.shards().first() == wanted.first();
+        if self.shards() != wanted && !keeps_copies {
             self.keep_only(&wanted)?;
             // The old shard's blocks have sizes that nothing will ask for again.
             B::release_cached_memory(self.compute)?;
@@ -180,7 +182,7 @@ impl<B: Buffer, P: Copy + Debug + PartialEq + Serialize + DeserializeOwned> Stor
     fn allocate_incoming(&self, shard: Shard, is_own: bool) -> Result<Tensors<B>> {
         let (portion, device) = (self.placement.portions(shard), self.device);
         let slots = self.slots.len();
-        if device != B::HOST && is_own {
+        if device != B::HOST && is_own && !self.only_saves {
             let [trained, frozen] = &portion;
             let elements = (1 + slots) * trained.len().max(self.held().len()) + frozen.len();
             let round = B::piece_len(device).min(elements);

@@ -31,8 +31,8 @@ pub struct Store<B: Buffer, P> {
     /// Where the rank computes, and its communicator's buffers are.
     pub(crate) compute: B::Device,
     pub(crate) shard: Shard,
-    /// The latest sync used the host's communicator. A GPU rank cannot train with that, so its
-    /// shard may stay in host memory.
+    /// The rank has a GPU, but its latest sync used the host's communicator. It cannot train with
+    /// that, so its shard may stay in host memory.
     pub(crate) only_saves: bool,
     /// `None` while the state is incomplete (HEAL-1).
     pub(crate) progress: Option<P>,

@@ -53,7 +53,7 @@ impl AgentCore {
             rises: self.workers.rises(),
             stops_after_save: self.workers.stops_after_save,
             shortage: self.workers.shortage,
-            unfit_ranks: self.workers.unfit_ranks,
+            failed_growth: self.workers.failed_growth,
             diagnosis: self.workers.diagnosis.clone().filter(|it| it.generation == generation),
             checksums: self.workers.checksums.clone(),
             measurements: self.workers.meter.latest.clone(),

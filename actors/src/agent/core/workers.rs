@@ -62,7 +62,7 @@ pub(super) struct Workers {
     pub(super) checksums: Option<FinalChecksums>,
     pub(super) stops_after_save: Option<(Generation, Step)>,
     pub(super) shortage: Option<Shortage>,
-    pub(super) unfit_ranks: Option<u32>,
+    pub(super) failed_growth: Option<(u32, u32)>,
     pub(super) diagnosis: Option<Diagnosis>,
     pub(super) meter: Meter,
     /// The highest step in the node's metrics file.

@@ -33,7 +33,9 @@ impl Protocol {
         let was_applying = matches!(operation, Operation::Apply(_) | Operation::CatchUp(_));
         // A failed update has lost the rank's state, so only other ranks can have it.
         let is_lost = was_applying && ranks == 1;
-        let is_new_mesh = transferred.is_some() && !member.has_stepped && ranks > self.unfit_ranks;
+        // A job's first mesh has nothing to go back to.
+        let is_change = transferred.is_some() || self.unfit_ranks.is_some();
+        let is_new_mesh = is_change && !member.has_stepped && Some(ranks) > self.unfit_ranks;
         let may_save = self.spec.checkpoints && step > saved && requests < MAX_SAVE_REQUESTS;
         // The next mesh's communicators, which start in the background, may have taken the memory.
         let is_replanned = self.unanswered.is_some();
@@ -41,7 +43,7 @@ impl Protocol {
             Some(_) => {}
             None if is_lost => return self.give_up(kind, why),
             None if is_replanned => {}
-            None if is_new_mesh => self.unfit_ranks = ranks,
+            None if is_new_mesh => self.unfit_ranks = Some(ranks),
             None if may_save => self.save_requests = (saved, requests + 1),
             None => return self.give_up(kind, why),
         }
@@ -56,9 +58,17 @@ impl Protocol {
             self.end_upload();
         }
         self.held.prepared &= !was_applying;
+        self.ran_out_at = Some(step);
         let shortage = Shortage { generation, step, in_transfer, retreat };
         self.report(FromWorker::OutOfMemory(shortage, why));
         self.run(Operation::Leave);
+    }
+
+    /// Whether an allocation has failed here at the step that the sealed generation restores.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_run_out(&self) -> bool {
+        self.source().is_some_and(|from| Some(from.step()) == self.ran_out_at)
     }
 
     /// With [`FailureKind::Crashed`], the trainer asks for a new process instead of a fatal error.

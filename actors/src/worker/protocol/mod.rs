@@ -132,7 +132,10 @@ pub struct Protocol {
     /// A saved step, and how often the rank has since run out of memory and asked for a save.
     save_requests: (Step, u32),
     /// The size of the largest new mesh that has run out of memory here since the latest step.
-    unfit_ranks: u32,
+    /// `None` until the worker has made a step, or had such a mesh.
+    unfit_ranks: Option<u32>,
+    /// The step that the job held when an allocation last failed here.
+    ran_out_at: Option<Step>,
     background: background::Background,
     save_timer: save_timer::SaveTimer,
     save_kind: save_timer::Kind,
@@ -191,7 +194,8 @@ impl Protocol {
             interrupted: false,
             committed: None,
             save_requests: (Step(0), 0),
-            unfit_ranks: 0,
+            unfit_ranks: None,
+            ran_out_at: None,
             operations: 0,
             now: Duration::ZERO,
             effects: Vec::new(),
@@ -357,7 +361,7 @@ impl Protocol {
             }
             (Operation::Apply(verdict), Output::Applied(applied, communication)) => {
                 self.held.apply(applied.step, verdict);
-                self.unfit_ranks = 0;
+                self.unfit_ranks = Some(0);
                 self.on_applied(&applied, communication);
             }
             (Operation::CheckIntegrity, _) => self.on_integrity_checked(),

@@ -513,7 +513,7 @@ impl Situation<'_> {
     }
 }
 
-/// MEM-3: a plan to save also ends if its ranks turn out to hold nothing that needs a checkpoint.
+/// OBS-4: a plan to save also ends if its ranks turn out to hold nothing that needs a checkpoint.
 fn result_of_save(state: &JobState) -> &'static str {
     match progress::restores_from_memory(state) && state.checkpoints.contains_key(&state.committed)
     {

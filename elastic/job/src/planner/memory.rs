@@ -2,7 +2,10 @@
 //! tries for the last time (MEM-1). If it ran out before a new mesh's first step, the change is
 //! undone (MEM-2): the joiners stand by, or the last mesh saves.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use crate::{
     NodeId,
@@ -43,19 +46,23 @@ pub(super) fn awaits_save(state: &JobState, view: &View, next: &Pool) -> bool {
 /// gets a try, since each of its ranks may hold less.
 pub(super) fn exclude_joiners(state: &JobState, view: &View, mut pool: Pool) -> Pool {
     let last = state.last_mesh.as_ref().map_or(&state.sealed_members, |last| &last.ranks);
-    for (name, beat) in view.heartbeats() {
-        let Some(failed) = beat.unfit_ranks else { continue };
-        if !(last.len() + 1..=failed as usize).contains(&pool.ranks(state, view).len()) {
+    let marks = view.heartbeats().filter_map(|(name, beat)| Some((name, beat.failed_growth?)));
+    let mut marks = Vec::from_iter(marks);
+    // Dropping one joiner may leave a size that has failed too.
+    marks.sort_by_key(|(_, (_, failed))| Reverse(*failed));
+    for (name, (before, failed)) in marks {
+        let fitting = last.len().max(before as usize);
+        if !(fitting + 1..=failed as usize).contains(&pool.ranks(state, view).len()) {
             continue;
         }
         let old_nodes = BTreeSet::from_iter(last.iter().map(|worker| &worker.node));
         let joiners = match old_nodes.contains(name) {
-            true => surplus_joiners(state, &pool.workers, &old_nodes, last.len()),
+            true => surplus_joiners(state, &pool.workers, &old_nodes, fitting),
             false => vec![name.clone()],
         };
         let reason = Reason::OutOfMemory { on: name.clone(), ranks: failed };
         let found = joiners.into_iter().map(|node| Exclusion { node, reason: reason.clone() });
-        pool = pool.exclude(found.collect(), |_, rest| can_go_back(state, view, rest));
+        pool = pool.exclude(found.collect(), |all, rest| can_go_back(state, view, all, rest));
     }
     pool
 }
@@ -78,10 +85,11 @@ fn surplus_joiners(
 }
 
 /// Whether the `rest` can train, and loses no step. If not, the failed mesh saves first.
-fn can_go_back(state: &JobState, view: &View, rest: &Pool) -> bool {
+fn can_go_back(state: &JobState, view: &View, all: &Pool, rest: &Pool) -> bool {
     let ranks = rest.ranks(state, view);
     let is_saved = state.last_mesh.is_some() && state.committed <= state.saved_step();
-    pool::can_train(state, view, ranks) && (is_saved || hold_state(state, view, ranks))
+    pool::can_train(state, view, ranks)
+        && (is_saved || !all.drops_holder(state, rest) || hold_state(state, view, ranks))
 }
 
 fn hold_state(state: &JobState, view: &View, ranks: &[Member]) -> bool {

@@ -164,16 +164,18 @@ impl Pool {
         {
             return false;
         }
-        let dropped = BTreeSet::from_iter(self.dropped_in(rest).iter().map(|found| &found.node));
-        let held_state = among(state.holders());
-        let drops_holder = self
-            .workers
-            .iter()
-            .any(|member| dropped.contains(&member.worker.node) && held_state(&member.worker));
-        !drops_holder
+        !self.drops_holder(state, rest)
             || state.plan.as_ref().is_some_and(|plan| {
                 holdings::hold_throughout(state, view, plan, rest.ranks(state, view))
             })
+    }
+
+    /// Whether `rest` has dropped a worker that may hold the newest state.
+    pub(super) fn drops_holder(&self, state: &JobState, rest: &Self) -> bool {
+        let dropped = BTreeSet::from_iter(self.dropped_in(rest).iter().map(|found| &found.node));
+        let held_state = among(state.holders());
+        let mut workers = self.workers.iter().map(|member| &member.worker);
+        workers.any(|worker| dropped.contains(&worker.node) && held_state(worker))
     }
 }
 

@@ -70,6 +70,13 @@ impl JobState {
         Some(events)
     }
 
+    /// The sizes of the last mesh and of a larger one that is to train, until that has made a step.
+    #[must_use]
+    pub fn growth(&self) -> Option<(u32, u32)> {
+        let (last, next) = (self.last_mesh.as_ref()?.ranks.len(), self.sealed_members.len());
+        (next > last && !self.sealed_to_save).then_some((last as u32, next as u32))
+    }
+
     /// Whether the newest sealed generation only saves.
     #[must_use]
     pub fn is_sealed_to_save(&self) -> bool {

@@ -57,9 +57,9 @@ pub struct Heartbeat {
     pub stops_after_save: Option<(Generation, Step)>,
     /// The latest [`FromWorker::OutOfMemory`] of this era.
     pub shortage: Option<Shortage>,
-    /// The size of the latest mesh that has run out of memory here before its first step, and
-    /// without a smaller layout (MEM-2).
-    pub unfit_ranks: Option<u32>,
+    /// The latest [growth](crate::unstable::JobState::growth) in which the node has run out of
+    /// memory without a smaller layout (MEM-2).
+    pub failed_growth: Option<(u32, u32)>,
     /// The best [`FromWorker::Diagnosed`] of the newest generation.
     pub diagnosis: Option<Diagnosis>,
     /// Live workers that are silent or hung. The report shows those past their timeout as dying.
@@ -158,7 +158,7 @@ impl Heartbeat {
             tokens_seen: None,
             stops_after_save: None,
             shortage: None,
-            unfit_ranks: None,
+            failed_growth: None,
             diagnosis: None,
             unresponsive: Vec::new(),
             generation: Generation(0),

@@ -21,7 +21,8 @@ ballast = []
 
 
 def ranks():
-    until_seal = Path("outputs/nodes/n1/events.jsonl").read_text().rpartition('"sealed"')[0]
+    events = Path("outputs/nodes/n1/events.jsonl")
+    until_seal = events.read_text().rpartition('"sealed"')[0] if events.exists() else ""
     return len(json.loads(["[]", *re.findall(r'"mesh":(\[.*?\])', until_seal)][-1]))
 
 

@@ -40,8 +40,6 @@ pub(crate) struct Device {
     /// An injected fault: reading samples fails.
     pub(crate) has_no_data: bool,
     pub(crate) memory_fault: Option<super::MemoryFault>,
-    /// An allocation has failed since its latest step.
-    pub(super) has_run_out: bool,
     /// Whether its generation trains, or only saves.
     pub(super) trains: bool,
     pub(super) built: bool,
@@ -331,7 +329,7 @@ impl World {
     /// Applies the effects of an operation whose parts have all ended, and returns its output.
     fn result(&mut self, w: usize, operation: Operation, began: Micros) -> Result<Output, Failure> {
         if matches!(operation, Operation::StartBackend) && self.saves_without_gpu(w) {
-            self.workers[w].device.shards.wanted.truncate(1); // It makes no peer copies.
+            self.workers[w].device.shards.want_no_new_copies();
         }
         let worker = &mut self.workers[w];
         let (step, at) = (worker.step(), worker.at);
@@ -437,7 +435,6 @@ impl World {
 
     fn apply(&mut self, w: usize, verdict: &[u8]) -> Output {
         let worker = &mut self.workers[w];
-        worker.device.has_run_out = false;
         let fits = verdict == worker.step().0.to_le_bytes();
         let step = worker.step().next();
         match (std::mem::take(&mut worker.prepared) && fits, &mut worker.state, worker.lineage) {

@@ -61,7 +61,6 @@ impl World {
         if matches!(operation, Operation::Barrier) {
             worker.device.shards.held.clone_from(&worker.device.shards.wanted);
         }
-        worker.device.has_run_out = true;
         self.drive(w, Input::OutOfMemory(retreat, fault.kind, MemoryFault::TEXT.into()));
         true
     }
@@ -69,6 +68,6 @@ impl World {
     /// Whether the worker's generation only saves, and starts no backend after a failed allocation.
     pub(super) fn saves_without_gpu(&self, w: usize) -> bool {
         let mut ranks = self.mesh_of(w).into_iter().flat_map(|(mesh, _)| &mesh.workers);
-        !self.workers[w].device.trains && ranks.any(|w| self.workers[*w].device.has_run_out)
+        !self.workers[w].device.trains && ranks.any(|w| self.workers[*w].protocol.has_run_out())
     }
 }

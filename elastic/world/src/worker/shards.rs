@@ -49,6 +49,14 @@ impl Shards {
         }
     }
 
+    /// A rank that keeps its own shard also keeps its copies.
+    pub(super) fn want_no_new_copies(&mut self) {
+        self.wanted.truncate(1);
+        if self.held.first() == self.wanted.first() {
+            self.wanted.clone_from(&self.held);
+        }
+    }
+
     pub(super) fn is_complete(&self) -> bool {
         self.wanted.iter().all(|shard| self.held.contains(shard))
     }

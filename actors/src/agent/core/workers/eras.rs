@@ -47,7 +47,7 @@ impl Workers {
         self.recovery_saves.clear();
         self.meter.on_new_era();
         self.stops_after_save = None;
-        (self.shortage, self.unfit_ranks) = (None, None);
+        (self.shortage, self.failed_growth) = (None, None);
         self.diagnosis = None;
         for slot in &mut self.slots {
             slot.restart_at = cx.now();

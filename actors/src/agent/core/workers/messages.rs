@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use job::{
     Generation, Step, WorkerId,
-    plan::Purpose,
     report::{FinalReport, Progress, SaveFailed, ShardSaved},
     supervised::Urgency,
     unstable::{FromWorker, supervised::record_message},
@@ -98,13 +97,8 @@ impl Workers {
                 tracing::info!(rank, why, "an allocation has failed");
                 self.meter.on_cap(worker.supervised.report.slot, shortage.retreat.cap);
                 self.shortage = Some(shortage);
-                let trained_in = worker.supervised.report.progress.map(|it| it.generation);
-                if let Some(plan) = &cx.job.plan
-                    && (plan.generation, plan.purpose) == (shortage.generation, Purpose::Train)
-                    && trained_in != Some(plan.generation)
-                    && shortage.retreat.from.is_none()
-                {
-                    self.unfit_ranks = Some(plan.members.len() as u32);
+                if shortage.generation == cx.job.generation() && shortage.retreat.from.is_none() {
+                    self.failed_growth = cx.job.growth().or(self.failed_growth);
                 }
             }
             FromWorker::LinkRate(rate) => self.meter.on_link(rate),
@@ -190,6 +184,7 @@ impl Workers {
         self.pace.on_step(&progress, cx.now());
         if progress.generation == cx.job.generation() {
             self.meter.on_step(cx.job.mesh(), progress);
+            self.failed_growth.take_if(|(_, failed)| *failed <= cx.job.mesh().ranks());
         }
         self.reached = progress.step;
         self.recorded = self.recorded.max(progress.step);
