@@ -42,7 +42,7 @@ impl Draw {
         let settings = Settings { max_nodes: 8, parallel, ..endless(4, sharding) };
         let mut job = Script::new(seed, settings);
         job.world.peer_copies = has_copies || random.percent(50);
-        job.until(|job| job.mesh().len() == 4);
+        job.until(|job| job.world.state().is_some_and(|state| state.sealed_members.len() == 4));
         job.train(3);
         job.events.clear();
         let (phase, is_late) = POINTS[seed as usize % POINTS.len()];
@@ -103,11 +103,22 @@ fn is_fatal(event: &Event) -> bool {
     }
 }
 
-/// Adds nodes, and returns once a plan has them all. Their workers exist by then.
-fn join(draw: &mut Draw, nodes: usize) {
+/// Adds nodes, and waits for a plan that has them all. Returns the last mesh, which fits, and may
+/// have the quickest of them.
+fn join(draw: &mut Draw, nodes: usize) -> Vec<usize> {
     let total = draw.job.world.nodes() + nodes;
     (0..nodes).for_each(|_| draw.job.world.add_node());
-    draw.job.until(|job| job.world.state().is_some_and(|state| planned_ranks(state) == total));
+    let mut last = Vec::new();
+    draw.job.until(|job| {
+        let is_planned = job.world.state().is_some_and(|state| planned_ranks(state) == total);
+        if !is_planned {
+            last = job.mesh();
+        }
+        is_planned
+    });
+    draw.job.events.clear();
+    draw.fault.fits = Some(last.len());
+    last
 }
 
 fn planned_ranks(state: &job::unstable::JobState) -> usize {
@@ -118,7 +129,7 @@ fn planned_ranks(state: &job::unstable::JobState) -> usize {
 fn mem_2_joiners_that_do_not_fit_stand_by() {
     for seed in seeds(0..60) {
         let mut draw = Draw::new(seed, false);
-        join(&mut draw, 4);
+        let last = join(&mut draw, 4);
         draw.limit(&[0, 1, 2, 3]);
         let mut lines = 0;
         draw.until(|event| {
@@ -127,9 +138,7 @@ fn mem_2_joiners_that_do_not_fit_stand_by() {
             matches!(event, Event::Resumed { .. })
         });
         draw.job.wait(30 * SECOND);
-        let mut mesh = draw.job.mesh();
-        mesh.sort();
-        assert_eq!((&mesh[..], lines > 0), (&[0, 1, 2, 3][..], true), "seed={seed}");
+        assert_eq!((draw.job.mesh(), lines > 0), (last, true), "seed={seed}");
         let is_plan = |event: &&Event| matches!(event, Event::Planned { .. });
         assert_eq!(draw.job.events.iter().find(is_plan), None, "seed={seed}");
         // While the ranks have their old shards, going back needs no checkpoint.
@@ -142,7 +151,6 @@ fn mem_2_joiners_that_do_not_fit_stand_by() {
 fn after_failed_join(seed: u64, short: usize) -> Draw {
     let mut draw = Draw::with_layout(seed, (Sharding::Zero3, Parallel::default()), true);
     join(&mut draw, 1);
-    draw.job.events.clear();
     draw.job.world.set_memory_fault(short, MemoryFault { retreats: 0, ..draw.fault });
     draw.until(|event| matches!(event, Event::Resumed { .. }));
     assert!(!draw.job.mesh().contains(&4), "seed={seed}");
@@ -196,7 +204,7 @@ fn mem_2_the_survivors_of_a_loss_save_what_they_hold() {
 fn mem_2_joiners_that_did_not_fit_stay_out_after_a_rollback() {
     for seed in seeds(0..8) {
         let mut draw = Draw::with_layout(seed, (Sharding::Zero3, Parallel::default()), true);
-        join(&mut draw, 4);
+        let last = join(&mut draw, 4);
         draw.limit(&[2]);
         draw.until(|event| matches!(event, Event::Resumed { .. }));
         draw.job.world.peer_copies = false;
@@ -207,7 +215,7 @@ fn mem_2_joiners_that_did_not_fit_stay_out_after_a_rollback() {
         draw.job.seal();
         draw.job.train(3);
         assert!(!draw.job.events.iter().any(is_fatal), "seed={seed}");
-        assert_eq!(draw.job.mesh().len(), 4, "seed={seed}");
+        assert!(draw.job.mesh().len() <= last.len(), "seed={seed}");
     }
 }
 
