@@ -87,6 +87,8 @@ pub(crate) enum Task {
 pub(crate) struct Failed {
     task: Task,
     pub(crate) raised: Raised,
+    /// It ran out of memory in a mesh of another size, and cannot try again in this process.
+    is_outdated: bool,
 }
 
 impl<S: Strategy> ScriptTrainer<S> {
@@ -131,13 +133,24 @@ impl<S: Strategy> ScriptTrainer<S> {
 
     /// Returns the task's value, or stores its exception for [`Self::settle`].
     pub(crate) fn note<T>(&mut self, task: Task, result: Result<T, Raised>) -> Option<T> {
-        result.map_err(|raised| self.failed = Some(Failed { task, raised })).ok()
+        let raised = match result {
+            Ok(value) => return Some(value),
+            Err(raised) => raised,
+        };
+        // An exception ends a script's own loop, and every later task raises it again.
+        let ranks = self.mesh.ranks();
+        let has_ended_loop = self.steps_optimizer && raised.is_out_of_memory;
+        let is_outdated = has_ended_loop && *self.loop_ended_on.get_or_insert(ranks) != ranks;
+        self.failed = Some(Failed { task, raised, is_outdated });
+        None
     }
 
     /// Forgets an exception from a pass of an earlier generation. On a GPU, an aborted all-gather
     /// lets the pass go on with garbage for weights. An exception of the script's own will recur.
     pub(crate) fn forget_failed_pass(&mut self) {
-        if let Some(Failed { task, raised }) = self.failed.take_if(|failed| failed.task.is_pass()) {
+        if let Some(Failed { task, raised, .. }) =
+            self.failed.take_if(|failed| failed.task.is_pass())
+        {
             tracing::info!(%task, raised.summary, "ignoring an exception of a failed generation");
         }
     }
@@ -154,7 +167,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         }
         let ranks = self.all_reports(mesh, deadline)?;
         let mut failures = ranks.iter().enumerate();
-        let Some((first, node, Failed { mut task, raised })) =
+        let Some((first, node, Failed { mut task, raised, is_outdated })) =
             failures.find_map(|(rank, (node, failed))| Some((rank, node, failed.clone()?)))
         else {
             return Ok(());
@@ -195,7 +208,8 @@ impl<S: Strategy> ScriptTrainer<S> {
         let (other, repeated) = self.all_reports(mesh, deadline)?.swap_remove(second);
         // An update that has failed has changed a part of the state.
         let is_intact = raised.is_out_of_memory && !matches!(task, Task::Update { .. });
-        if repeated.is_some_and(|repeated| repeated.raised.signature == raised.signature) {
+        let confirms = |it: Failed| !it.is_outdated && it.raised.signature == raised.signature;
+        if !is_outdated && repeated.is_some_and(confirms) {
             let nodes = match other == *node {
                 true => format!("node {node}"),
                 false => format!("nodes {node} and {other}"),
@@ -218,7 +232,7 @@ impl<S: Strategy> ScriptTrainer<S> {
     }
 
     pub(crate) fn show_exception(&self) -> Result<()> {
-        if let Some(Failed { task, raised }) = &self.failed {
+        if let Some(Failed { task, raised, .. }) = &self.failed {
             let text = format!("Exception on node {} {task}:\n{}", self.node, raised.traceback);
             self.replica.show(text)?;
         }

@@ -118,6 +118,8 @@ pub(crate) struct ScriptTrainer<S> {
     pub(crate) modified: bool,
     /// An exception of the script that the other ranks do not know of yet.
     pub(crate) failed: Option<Failed>,
+    /// The size of the mesh in which the script's own loop has run out of memory.
+    pub(crate) loop_ended_on: Option<u32>,
     /// The cause of the latest error that the worker has got.
     cause: Cause,
     /// See [`Retreat::cap`].
@@ -182,6 +184,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             skipped_spike: false,
             modified: false,
             failed: None,
+            loop_ended_on: None,
             cause: Cause::default(),
             cap: None,
             ledger: None,

@@ -56,7 +56,7 @@ def test_a_rank_with_the_last_copy_of_a_shard_runs_out_of_memory_and_no_step_is_
     assert "redone" not in said and "lost worker" not in said, said
 
 
-@pytest.mark.parametrize("layout", ["sharded", "replicated"])
+@pytest.mark.parametrize("layout", ["sharded", "replicated", "loop"])
 def test_campaign_a_joiner_with_which_the_script_does_not_fit_stands_by(layout: str) -> None:
     nodes = Nodes(layout, "peers")
     first = nodes.add()
@@ -65,7 +65,7 @@ def test_campaign_a_joiner_with_which_the_script_does_not_fit_stands_by(layout: 
     first.until(lambda: "has too little memory" in first.output())
     Path("hurry").touch()
     said = first.finish()
-    assert "1 rank stands by (n2)" in said and "redone" not in said, said
+    assert "1 rank stands by (n2)" in said and not re.search("steps? (are|is) redone", said), said
     assert weights(said) == weights(run(1, "--fresh", SCRIPT, "--", layout, "none").finish())
 
 

@@ -1,6 +1,6 @@
-"""unfit.py sharded|replicated FAULT: a job that trains slowly until the file `hurry` exists.
+"""unfit.py sharded|replicated|loop FAULT: a job that trains slowly until the file `hurry` exists.
 
-FAULT is `once` (one rank runs out of memory when the file `short` appears), `peers` (NCCL's words
+FAULT is `once` (one rank runs out of memory when the file `short` appears), `peers` (cuBLAS's words
 for that, in any mesh of several ranks), or the MB that the script leaves free on its GPU.
 """
 
@@ -48,5 +48,16 @@ torch.manual_seed(0)
 width = 1536 if fault.isdigit() else 8
 model = nn.Sequential(*(nn.Linear(width, width) for _ in range(3)))
 optimizer = torch.optim.AdamW(model.parameters())
-sizes = {"steps": 150, "global_batch_size": 3, "local_batch_size": 1}
-elastic.fit(model, optimizer, torch.randn(12, width), loss, shard=layout == "sharded", **sizes)
+samples = torch.randn(12, width)
+if layout == "loop":
+    accelerator = elastic.Accelerator(devices=3, shard=True)
+    loader = torch.utils.data.DataLoader(samples)
+    model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+    for _ in accelerator.epochs(40):
+        for batch in loader:
+            accelerator.backward(loss(model, batch))
+            optimizer.step()
+            optimizer.zero_grad()
+else:
+    sizes = {"steps": 150, "global_batch_size": 3, "local_batch_size": 1}
+    elastic.fit(model, optimizer, samples, loss, shard=layout == "sharded", **sizes)

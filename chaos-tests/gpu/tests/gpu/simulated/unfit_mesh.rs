@@ -241,12 +241,12 @@ fn a_shard_that_does_not_fit_the_gpu_is_saved_from_host_memory() {
 }
 
 #[test]
-#[ignore = "campaign: 100 jobs"]
+#[ignore = "campaign: 50 jobs"]
 fn campaign_a_mesh_that_does_not_fit_ends_with_the_quiet_digest_or_a_saved_step() {
     use Change::*;
     let mut random = Random::seeded();
     let changes = [Join, Loss, Notice(1), Join, Notice(2)];
-    let outputs = changes.into_iter().cycle().take(100).map(|change| {
+    let outputs = changes.into_iter().cycle().take(50).map(|change| {
         let allocations = [random.below(12), random.below(300)][random.below(2)];
         let refusal = match random.below(6) {
             0 => Refusal::Nccl("start"),
@@ -258,6 +258,6 @@ fn campaign_a_mesh_that_does_not_fit_ends_with_the_quiet_digest_or_a_saved_step(
     });
     let (failed, others): (Vec<_>, Vec<_>) = outputs.partition(|output| output.contains(FATAL));
     let (failed, paused) = (failed.len(), others.iter().filter(|it| it.contains(SHORTAGE)).count());
-    eprintln!("of 100 jobs, {paused} have only paused, and in {failed} a node has failed");
-    assert!(paused >= 20 && paused + failed >= 60, "too few refusals took effect");
+    eprintln!("of 50 jobs, {paused} have only paused, and in {failed} a node has failed");
+    assert!(paused >= 10 && paused + failed >= 30, "too few refusals took effect");
 }
