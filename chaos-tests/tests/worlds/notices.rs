@@ -146,6 +146,8 @@ fn stop_3_pinned() {
     check(scenario, [962_202]);
     // After the running step, there would be no time to hand over from slow writers and to save.
     check(scenario, [5_121]);
+    // A joiner gets a notice before its shard, and then the only holder does.
+    check(scenario, [750_171]);
     // OBS-3: two rollbacks in one incident, an era without a log, and two loads without a failure.
     check(scenario, [700_227, 842, 710_340]);
 }

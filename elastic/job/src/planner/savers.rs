@@ -176,7 +176,14 @@ fn holders(state: &JobState, view: &View) -> Vec<Member> {
 /// The mesh that an unsealed plan is about to replace, if it is intact. It still holds the shards.
 pub(super) fn outgoing(state: &JobState, view: &View) -> Option<Vec<Member>> {
     state.plan.as_ref().filter(|plan| !plan.members.is_empty() && !plan.breaks_mesh())?;
-    if state.is_sealed() || state.sealed_members.is_empty() {
+    // STOP-3: a warned rank that has yet to receive its shard would only take it from a holder.
+    let is_useless = |worker: &WorkerRef| {
+        state.is_preempted(&worker.node)
+            && view.worker(state, worker).is_some()
+            && !holdings::of(state, view, worker).has_state()
+    };
+    let ranks = &state.sealed_members;
+    if state.is_sealed() || ranks.is_empty() || ranks.iter().any(is_useless) {
         return None;
     }
     let able = pool::able(state, view).workers;
