@@ -87,7 +87,7 @@ pub(crate) enum Task {
 pub(crate) struct Failed {
     task: Task,
     pub(crate) raised: Raised,
-    /// It ran out of memory in a mesh of another size, and cannot try again in this process.
+    /// It ran out of memory in another mesh, and cannot try again in this process.
     is_outdated: bool,
 }
 
@@ -138,9 +138,9 @@ impl<S: Strategy> ScriptTrainer<S> {
             Err(raised) => raised,
         };
         // An exception ends a script's own loop, and every later task raises it again.
-        let ranks = self.mesh.ranks();
         let has_ended_loop = self.steps_optimizer && raised.is_out_of_memory;
-        let is_outdated = has_ended_loop && *self.loop_ended_on.get_or_insert(ranks) != ranks;
+        let is_outdated =
+            has_ended_loop && *self.loop_ended_in.get_or_insert(self.mesh) != self.mesh;
         self.failed = Some(Failed { task, raised, is_outdated });
         None
     }
@@ -217,13 +217,17 @@ impl<S: Strategy> ScriptTrainer<S> {
             let why = format!("{SCRIPT_FAILED} on {nodes} {task}: {}", raised.summary);
             return Err(Failure::new(FailureKind::Script, why).out_of_memory(is_intact));
         }
+        // Ended loops restart together, which counts as one failure of the job.
+        if let Some(Failed { raised, is_outdated: true, .. }) = &ranks[self.rank].1 {
+            self.failed = None;
+            return Err(restart_after_save(raised));
+        }
         // The others keep their state, or no copy of it might be left.
         let is_blamed = self.rank == first && !(is_alone && self.failed.is_none());
         self.failed = None;
         // `on_end` may have merged half of the adapters, and follows the last save.
         if is_blamed && is_intact && !matches!(task, Task::OnEnd) {
-            // MEM-3: its shard may have no copy, so the restart waits for a save.
-            return Err(Failure::new(FailureKind::Crashed, raised.summary).out_of_memory(true));
+            return Err(restart_after_save(&raised));
         }
         if is_blamed {
             restart(&raised.summary);
@@ -242,6 +246,11 @@ impl<S: Strategy> ScriptTrainer<S> {
     fn all_reports(&self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<Vec<Report>> {
         gather(&(self.node.clone(), self.failed.clone()), REPORT_LIMIT, mesh, deadline)
     }
+}
+
+/// MEM-3: the rank has run out of memory, and its shard may have no copy.
+fn restart_after_save(raised: &Raised) -> Failure {
+    Failure::new(FailureKind::Crashed, &raised.summary).out_of_memory(true)
 }
 
 /// Whether the text of an exception is a library's report of a failed allocation.

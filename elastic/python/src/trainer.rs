@@ -118,8 +118,8 @@ pub(crate) struct ScriptTrainer<S> {
     pub(crate) modified: bool,
     /// An exception of the script that the other ranks do not know of yet.
     pub(crate) failed: Option<Failed>,
-    /// The size of the mesh in which the script's own loop has run out of memory.
-    pub(crate) loop_ended_on: Option<u32>,
+    /// The mesh in which the script's own loop has run out of memory.
+    pub(crate) loop_ended_in: Option<Mesh>,
     /// The cause of the latest error that the worker has got.
     cause: Cause,
     /// See [`Retreat::cap`].
@@ -184,7 +184,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             skipped_spike: false,
             modified: false,
             failed: None,
-            loop_ended_on: None,
+            loop_ended_in: None,
             cause: Cause::default(),
             cap: None,
             ledger: None,
@@ -537,6 +537,10 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         receivers: &[u32],
         deadline: Instant,
     ) -> Result<(), TrainerError> {
+        // It has no state to lose, and its old exception would count against this mesh.
+        if self.loop_ended_in.is_some() && receivers.contains(&(self.rank as u32)) {
+            restart("the script's loop has run out of memory in an earlier mesh");
+        }
         self.serve(|this| S::sync(this, mesh, sources, receivers, deadline))
     }
 

@@ -58,7 +58,7 @@ def test_a_rank_with_the_last_copy_of_a_shard_runs_out_of_memory_and_no_step_is_
 
 @pytest.mark.parametrize("layout", ["sharded", "replicated", "loop"])
 def test_campaign_a_joiner_with_which_the_script_does_not_fit_stands_by(layout: str) -> None:
-    nodes = Nodes(layout, "peers")
+    nodes = Nodes(layout, "peers1")
     first = nodes.add()
     first.until(lambda: step() >= 1)
     nodes.add()
@@ -67,6 +67,22 @@ def test_campaign_a_joiner_with_which_the_script_does_not_fit_stands_by(layout: 
     said = first.finish()
     assert "1 rank stands by (n2)" in said and not re.search("steps? (are|is) redone", said), said
     assert weights(said) == weights(run(1, "--fresh", SCRIPT, "--", layout, "none").finish())
+
+
+def test_campaign_ended_loops_restart_together_and_a_larger_mesh_then_trains() -> None:
+    nodes = Nodes("loop", "peers2")
+    first, _ = nodes.add(), nodes.add()
+    first.until(lambda: step() and step("n2"))
+    nodes.add()
+    first.until(lambda: "committed" in first.output())
+    saved = step()
+    first.until(lambda: step() > saved + 1 and step("n2") > saved + 1)
+    nodes.add()
+    first.until(lambda: step("n3") and step("n4"))
+    Path("hurry").touch()
+    first.finish()
+    said = "".join(node.output() for node in nodes.all)
+    assert not re.search("steps? (are|is) redone", said), said
 
 
 @pytest.mark.parametrize("seed", SEEDS)

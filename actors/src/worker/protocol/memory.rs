@@ -58,7 +58,8 @@ impl Protocol {
             self.end_upload();
         }
         self.held.prepared &= !was_applying;
-        self.ran_out_at = Some(step);
+        // After a rollback, a joiner's own step may be ahead of the job's.
+        self.ran_out_at = if in_transfer { transferred } else { Some(step) };
         let shortage = Shortage { generation, step, in_transfer, retreat };
         self.report(FromWorker::OutOfMemory(shortage, why));
         self.run(Operation::Leave);

@@ -1,7 +1,7 @@
 """unfit.py sharded|replicated|loop FAULT: a job that trains slowly until the file `hurry` exists.
 
-FAULT is `once` (one rank runs out of memory when the file `short` appears), `peers` (cuBLAS's words
-for that, in any mesh of several ranks), or the MB that the script leaves free on its GPU.
+FAULT is `once` (one rank runs out of memory when the file `short` appears), `peersN` (cuBLAS does
+in a mesh of N + 1 ranks), or the MB that the script leaves free on its GPU.
 """
 
 import json
@@ -29,7 +29,7 @@ def ranks():
 def loss(model, batch):
     if not os.path.exists("hurry"):
         time.sleep(0.2)
-    if fault == "peers" and ranks() > 1:
+    if fault.startswith("peers") and ranks() == int(fault[5:]) + 1:
         raise RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate`")
     if fault == "once":
         try:
@@ -50,14 +50,14 @@ model = nn.Sequential(*(nn.Linear(width, width) for _ in range(3)))
 optimizer = torch.optim.AdamW(model.parameters())
 samples = torch.randn(12, width)
 if layout == "loop":
-    accelerator = elastic.Accelerator(devices=3, shard=True)
+    accelerator = elastic.Accelerator(devices=4, shard=True)
     loader = torch.utils.data.DataLoader(samples)
     model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
-    for _ in accelerator.epochs(40):
+    for _ in accelerator.epochs(50):
         for batch in loader:
             accelerator.backward(loss(model, batch))
             optimizer.step()
             optimizer.zero_grad()
 else:
-    sizes = {"steps": 150, "global_batch_size": 3, "local_batch_size": 1}
+    sizes = {"steps": 150, "global_batch_size": 4, "local_batch_size": 1}
     elastic.fit(model, optimizer, samples, loss, shard=layout == "sharded", **sizes)
