@@ -192,13 +192,19 @@ fn mem_1_a_job_trains_on_if_its_leader_dies_while_ranks_run_out_of_memory() {
     }
 }
 
+/// Three training nodes, each with the only copy of its shard.
+fn job_without_copies(seed: u64) -> Script {
+    let mut job = Script::new(seed, endless(3, Sharding::Zero3));
+    job.world.peer_copies = false;
+    job.until(|job| job.mesh().len() == 3);
+    job.train(3);
+    job
+}
+
 #[test]
 fn mem_3_a_worker_with_the_last_copy_of_a_shard_is_restarted_only_after_a_save() {
     for seed in seeds(0..10) {
-        let mut job = Script::new(seed, endless(3, Sharding::Zero3));
-        job.world.peer_copies = false;
-        job.until(|job| job.mesh().len() == 3);
-        job.train(3);
+        let mut job = job_without_copies(seed);
         let fault = MemoryFault { kind: FailureKind::Crashed, ..HOPELESS };
         job.world.set_memory_fault(seed as usize % 3, fault);
         job.events.clear();
@@ -215,10 +221,7 @@ fn mem_3_a_worker_with_the_last_copy_of_a_shard_is_restarted_only_after_a_save()
 #[test]
 fn obs_4_a_state_that_was_lost_is_not_called_saved() {
     for seed in seeds(0..10) {
-        let mut job = Script::new(seed, endless(3, Sharding::Zero3));
-        job.world.peer_copies = false;
-        job.until(|job| job.mesh().len() == 3);
-        job.train(3);
+        let mut job = job_without_copies(seed);
         job.world.set_memory_fault(0, MemoryFault { phase: Phase::Applying, ..HOPELESS });
         assert_eq!(job.seal(), 0, "seed={seed}");
         let reason = job.event(|event| match event {

@@ -63,7 +63,8 @@ impl Draw {
     #[track_caller]
     fn until(&mut self, mut is_last: impl FnMut(&Event) -> bool) {
         let Self { seed, job, saved, .. } = self;
-        let (seed, mut is_done, mut planned_at) = (*seed, false, 0);
+        let mut is_done = false;
+        let mut planned_at = 0;
         job.until(|job| {
             for event in std::mem::take(&mut job.events) {
                 match &event {

@@ -93,7 +93,8 @@ impl Trial {
     }
 
     fn start(&mut self, index: usize) {
-        let (node, fleet) = (NODES[index], &mut self.fleet);
+        let node = NODES[index];
+        let fleet = &mut self.fleet;
         let notice = fleet.path(&format!("{node}.notice"));
         let mut command = run_command(&self.setup, fleet.folder(), &[]);
         command
@@ -158,7 +159,8 @@ impl Trial {
 /// Returns the nodes' output.
 fn check(draw: Draw) -> String {
     eprintln!("{draw:?}");
-    let ((quiet, peak), mut trial) = (quiet(), Trial::new(draw));
+    let (quiet, peak) = quiet();
+    let mut trial = Trial::new(draw);
     let before = if draw.change == Change::Join { 2 } else { 3 };
     trial.fleet.write(&breakpoint::name(Phase::Computing), "");
     (0..before).for_each(|index| trial.start(index));
@@ -167,8 +169,8 @@ fn check(draw: Draw) -> String {
         let fits = if draw.change == Change::Join { before } else { 0 };
         trial.refuse("nccl.", &format!("{stage} {fits}"), draw.is_everywhere);
     }
-    let (generation, transfer) =
-        (trial.fleet.history().generation(), breakpoint::name(Phase::Resharding));
+    let generation = trial.fleet.history().generation();
+    let transfer = breakpoint::name(Phase::Resharding);
     trial.fleet.write(&transfer, "");
     match draw.change {
         Change::Join => trial.start(2),
@@ -186,7 +188,8 @@ fn check(draw: Draw) -> String {
     let fleet = &trial.fleet;
     let has_ended = || trial.output().contains(FATAL) || fleet.exit_status(NODES[0]).is_some();
     fleet.wait_for("the end", || has_ended().then_some(()));
-    let (output, history) = (trial.output(), fleet.history());
+    let output = trial.output();
+    let history = fleet.history();
     let mut forbidden = vec!["panic", "frame #", "are redone", "NCCL_SOCKET_IFNAME"];
     forbidden.extend((draw.change != Change::Loss).then_some("connection"));
     assert!(!forbidden.iter().any(|text| output.contains(text)), "{draw:?}\n{output}");
@@ -257,7 +260,8 @@ fn campaign_a_mesh_that_does_not_fit_ends_with_the_quiet_digest_or_a_saved_step(
         check(Draw { change, refusal, is_everywhere: random.below(2) == 1, sharding })
     });
     let (failed, others): (Vec<_>, Vec<_>) = outputs.partition(|output| output.contains(FATAL));
-    let (failed, paused) = (failed.len(), others.iter().filter(|it| it.contains(SHORTAGE)).count());
+    let failed = failed.len();
+    let paused = others.iter().filter(|it| it.contains(SHORTAGE)).count();
     eprintln!("of 50 jobs, {paused} have only paused, and in {failed} a node has failed");
     assert!(paused >= 10 && paused + failed >= 30, "too few refusals took effect");
 }
