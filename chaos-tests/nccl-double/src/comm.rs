@@ -9,7 +9,7 @@ use std::{
     ffi::CString,
     sync::{
         Arc, Mutex, OnceLock,
-        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst},
+        atomic::{AtomicU32, AtomicU64, Ordering::SeqCst},
     },
     thread::{JoinHandle, ThreadId},
     time::Duration,
@@ -71,8 +71,6 @@ pub struct Comm {
     pub state: AtomicU32,
     /// Communicators made out of it.
     pub children: AtomicU64,
-    /// Whether a grow under way reads it.
-    pub growing: AtomicBool,
     background: Mutex<Option<JoinHandle<()>>>,
     /// Joined when the communicator is freed.
     helper_thread: Mutex<Option<JoinHandle<()>>>,
@@ -94,7 +92,6 @@ impl Comm {
             abort: Abort::default(),
             state: AtomicU32::new(IN_PROGRESS),
             children: AtomicU64::new(0),
-            growing: AtomicBool::new(false),
             background: Mutex::default(),
             helper_thread: Mutex::default(),
             launching: Mutex::default(),
@@ -320,9 +317,6 @@ fn kill_context(code: u32) -> Failure {
 /// The second half of an abort, for the communicators of one group.
 pub fn free(comms: Vec<Arc<Comm>>) {
     for comm in &comms {
-        if comm.growing.load(SeqCst) {
-            misuse("a communicator is freed while a grow reads it");
-        }
         comm.wait_for_gpu();
         if let Some(thread) = lock(&comm.helper_thread).take() {
             thread.join().expect("a helper thread does not panic");

@@ -4,10 +4,7 @@ use std::{
     cell::RefCell,
     ffi::{c_char, c_int, c_void},
     mem::ManuallyDrop,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::SeqCst},
-    },
+    sync::{Arc, atomic::Ordering::SeqCst},
 };
 
 use crate::{
@@ -52,14 +49,6 @@ struct Group {
     depth: usize,
     calls: Vec<(Name, *mut c_void, Call)>,
     aborted: Vec<Arc<Comm>>,
-}
-
-/// Communicators made anew, by shrinking and by growing, for tests to ask.
-static MADE: [AtomicUsize; 3] = [const { AtomicUsize::new(0) }; 3];
-
-#[unsafe(no_mangle)]
-pub extern "C" fn ncclDoubleMade(how: usize) -> usize {
-    MADE[how].load(SeqCst)
 }
 
 /// A communicator that its name's owner keeps.
@@ -144,7 +133,6 @@ pub unsafe extern "C" fn ncclCommInitRankConfig(
     let Some(device) = driver::device().filter(|_| is_valid(config) && rank < size) else {
         return INVALID_ARGUMENT;
     };
-    MADE[0].fetch_add(1, SeqCst);
     let comm = Comm::new(id_of(&id), rank as usize, size as usize, device);
     comm.spawn(|comm| comm.connect(&comm.abort));
     // SAFETY: the caller gives room for a name.
@@ -205,74 +193,6 @@ pub unsafe extern "C" fn ncclCommSplit(
         child.inherit(parent, members.iter().map(|(_, rank)| *rank));
         Ok(child)
     })
-}
-
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ncclCommShrink(
-    comm: Name,
-    without: *const c_int,
-    count: c_int,
-    name: *mut Name,
-    config: *const Config,
-    flags: c_int,
-) -> u32 {
-    let valid = is_valid(config) && count > 0 && flags == 0;
-    let Some(parent) = named(comm).filter(|_| valid) else { return INVALID_ARGUMENT };
-    MADE[1].fetch_add(1, SeqCst);
-    // SAFETY: a list of this length.
-    let without = unsafe { std::slice::from_raw_parts(without, count as usize) }.to_vec();
-    descend(&parent, name, move |parent| {
-        let stays = |rank: &usize| !without.contains(&(*rank as c_int));
-        let members: Vec<_> = (0..parent.size).filter(stays).collect();
-        let rank = members.iter().position(|rank| *rank == parent.rank).expect("a member");
-        let number = parent.children.fetch_add(1, SeqCst);
-        let child = Comm::new(derive(parent.id, number, -1), rank, members.len(), parent.device);
-        child.connect(&parent.abort).map(|()| child)
-    })
-}
-
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ncclCommGetUniqueId(comm: Name, id: *mut UniqueId) -> u32 {
-    let Some(parent) = named(comm) else { return INVALID_ARGUMENT };
-    // SAFETY: the caller gives room for an id.
-    unsafe { id.write(unique(derive(parent.id, parent.children.load(SeqCst), -2))) };
-    SUCCESS
-}
-
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ncclCommGrow(
-    comm: Name,
-    size: c_int,
-    id: *const UniqueId,
-    rank: c_int,
-    name: *mut Name,
-    config: *const Config,
-) -> u32 {
-    let Some(device) = driver::device() else { return INVALID_ARGUMENT };
-    let parent = named(comm).map(|parent| Arc::clone(&parent));
-    // As nccl.h says: old ranks have no number, and only their root has the id. New ones have both.
-    let (id, rank) = match &parent {
-        _ if !is_valid(config) => return INVALID_ARGUMENT,
-        Some(parent)
-            if id.is_null() == (parent.rank > 0) && rank == -1 && size as usize > parent.size =>
-        {
-            (derive(parent.id, parent.children.fetch_add(1, SeqCst), -2), parent.rank)
-        }
-        // SAFETY: an id.
-        None if !id.is_null() && rank >= 0 => (id_of(unsafe { &*id }), rank as usize),
-        _ => return INVALID_ARGUMENT,
-    };
-    MADE[2].fetch_add(1, SeqCst);
-    let comm = Comm::new(id, rank, size as usize, device);
-    parent.iter().for_each(|parent| parent.growing.store(true, SeqCst));
-    comm.spawn(move |comm| {
-        let connected = comm.connect(&comm.abort);
-        parent.iter().for_each(|parent| parent.growing.store(false, SeqCst));
-        connected
-    });
-    // SAFETY: the caller gives room for a name.
-    unsafe { name.write(publish(comm)) };
-    IN_PROGRESS
 }
 
 #[unsafe(no_mangle)]

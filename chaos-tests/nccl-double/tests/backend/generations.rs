@@ -2,17 +2,7 @@
 
 use transport::collective::{Communicator, Dtype, NcclMesh, Reduce};
 
-use super::{cluster::Cluster, double, double::strict, soon};
-
-/// Communicators that this process made anew, by shrinking, by growing.
-fn made() -> [usize; 3] {
-    // SAFETY: the double, and a function of this signature.
-    unsafe {
-        let library = libloading::Library::new(double()).unwrap();
-        let made = library.get::<extern "C" fn(usize) -> usize>("ncclDoubleMade").unwrap();
-        [made(0), made(1), made(2)]
-    }
-}
+use super::{cluster::Cluster, double::strict, soon};
 
 fn sum(mesh: &mut NcclMesh) -> f32 {
     let mut buffer = mesh.allocate(Dtype::F32, 10, soon()).unwrap();
@@ -24,7 +14,7 @@ fn sum(mesh: &mut NcclMesh) -> f32 {
 }
 
 #[test]
-fn a_mesh_is_made_out_of_the_one_before_where_ranks_only_go_or_come() {
+fn a_mesh_follows_one_that_ranks_left_or_joined_or_that_failed() {
     let _double = strict();
     let cluster = Cluster::new(4);
     let run = |ranks: &[usize], generation: u64| {
@@ -34,11 +24,8 @@ fn a_mesh_is_made_out_of_the_one_before_where_ranks_only_go_or_come() {
         assert!(sums.iter().all(|sum| *sum == expected), "generation {generation}: {sums:?}");
     };
     run(&[0, 1, 2], 1);
-    let before = made();
     run(&[0, 2], 2);
-    assert_eq!(made()[1] - before[1], 2, "both that stayed shrank it");
     run(&[0, 2, 1, 3], 3);
-    assert_eq!(made()[2] - before[2], 4, "all four grew it");
     // The order is another one, and after a failure nothing is passed on.
     run(&[2, 0, 1, 3], 4);
     let failed = cluster.hosts(&[2, 0, 1, 3], |gpu, host, abort| {
@@ -50,5 +37,4 @@ fn a_mesh_is_made_out_of_the_one_before_where_ranks_only_go_or_come() {
     });
     assert!(failed.iter().all(|error| error.ends_with("enough")), "{failed:?}");
     run(&[2, 0], 6);
-    assert_eq!((made()[1] - before[1], made()[2] - before[2]), (2, 4));
 }

@@ -92,7 +92,7 @@ fn gn_2_a_slow_abort_with_a_hung_child_is_not_stuck() {
 }
 
 #[test]
-fn init_shrink_grow_and_split_can_be_slow_and_aborted() {
+fn init_and_split_can_be_slow_and_aborted() {
     let _double = strict();
     let cluster = Cluster::new(3);
     for (members, splits) in

@@ -51,7 +51,7 @@ mod ordered;
 mod pair;
 mod rdma;
 mod registry;
-mod resize;
+mod self_check;
 mod sockets;
 mod uneven;
 mod watchdog;

@@ -46,11 +46,6 @@ impl Registry {
         }
     }
 
-    /// Takes over the idle communicators of an earlier generation.
-    pub(super) fn adopt(&self, earlier: &Self) {
-        lock(&self.comms).append(&mut lock(&earlier.comms));
-    }
-
     /// Begins to create a communicator.
     pub(super) fn open(
         &self,

@@ -24,10 +24,6 @@ pub(in super::super) const ID: usize = 128;
 /// The first with `NCCL_LAUNCH_ORDER_IMPLICIT`.
 const OLDEST: u32 = 22600;
 
-/// From which version on a communicator is made out of an older one.
-const SHRINKS: u32 = 22700;
-const GROWS: u32 = 22900;
-
 const SUCCESS: u32 = nccl::ncclResult_t::ncclSuccess as u32;
 const IN_PROGRESS: u32 = nccl::ncclResult_t::ncclInProgress as u32;
 
@@ -111,14 +107,6 @@ impl Nccl {
         text(self.version)
     }
 
-    pub(in super::super) fn shrinks(&self) -> bool {
-        self.version >= SHRINKS && self.library.has("ncclCommShrink")
-    }
-
-    pub(in super::super) fn grows(&self) -> bool {
-        self.version >= GROWS && self.library.has("ncclCommGrow")
-    }
-
     fn check(&self, call: &'static str, code: u32) -> Result<(), Error> {
         if matches!(code, SUCCESS | IN_PROGRESS) {
             return Ok(());
@@ -193,65 +181,6 @@ impl Nccl {
         // SAFETY: it writes the communicator when it has made it.
         unsafe {
             nccl!(self, ncclCommSplit(parent.get(), color, key, handle.place(), &mut config))?;
-        }
-        Ok(handle)
-    }
-
-    /// Begins to make a communicator of a parent's ranks without some of them. As
-    /// for [`Self::split`].
-    pub(in super::super) fn shrink(
-        &self,
-        parent: &Handle,
-        without: &[i32],
-    ) -> Result<Handle, Error> {
-        const PARENT_IS_IDLE: i32 = 0;
-        let (handle, mut config, mut without) = (Handle::empty(), config(), without.to_vec());
-        let (list, count) = (without.as_mut_ptr(), without.len() as i32);
-        // SAFETY: as for `split`; the list is copied.
-        unsafe {
-            nccl!(
-                self,
-                ncclCommShrink(
-                    parent.get(),
-                    list,
-                    count,
-                    handle.place(),
-                    &mut config,
-                    PARENT_IS_IDLE,
-                )
-            )?;
-        }
-        Ok(handle)
-    }
-
-    /// The id by which new ranks come to those of a parent.
-    pub(in super::super) fn id_to_grow(&self, parent: &Handle) -> Result<[u8; ID], Error> {
-        let mut id = ncclUniqueId { internal: [0; ID] };
-        // SAFETY: it writes the id.
-        unsafe { nccl!(self, ncclCommGetUniqueId(parent.get(), &mut id))? };
-        Ok(id.internal.map(|byte| byte as u8))
-    }
-
-    /// Begins to make a communicator of a parent's ranks, which keep their numbers,
-    /// and new ones, which have no parent. As for [`Self::split`].
-    pub(in super::super) fn grow(
-        &self,
-        parent: Option<&Handle>,
-        id: &[u8; ID],
-        rank: usize,
-        size: usize,
-    ) -> Result<Handle, Error> {
-        let (handle, mut config, id) = (Handle::empty(), config(), native(id));
-        let (parent, id, rank) = match parent {
-            // Of the old ranks, only the one that made the id passes it.
-            Some(parent) if rank == 0 => (parent.get(), &raw const id, -1),
-            Some(parent) => (parent.get(), std::ptr::null(), -1),
-            None => (null_mut(), &raw const id, rank as i32),
-        };
-        let size = size as i32;
-        // SAFETY: as for `split`; the id is copied.
-        unsafe {
-            nccl!(self, ncclCommGrow(parent, size, id, rank, handle.place(), &mut config))?;
         }
         Ok(handle)
     }
