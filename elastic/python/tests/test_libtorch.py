@@ -96,6 +96,18 @@ def test_another_torch_gets_its_bindings_once(monkeypatch, tmp_path):
     assert Path("compilations").read_text() == "\n\n"
 
 
+def test_the_engine_gets_nvidias_wheels_from_another_site_than_torchs(monkeypatch, tmp_path):
+    from _elastic import cli
+
+    folder = tmp_path / "nvidia/cu13/lib"
+    folder.mkdir(parents=True)
+    monkeypatch.syspath_prepend(tmp_path)
+    assert cli.engine_variables()["ELASTIC_LIBTORCH_LIB"].split(":")[1:] == [str(folder)]
+    # A torch from conda, or from source, has its own.
+    monkeypatch.setattr(cli.metadata, "requires", lambda _: ["sympy"])
+    assert ":" not in cli.engine_variables()["ELASTIC_LIBTORCH_LIB"]
+
+
 def test_the_wheel_is_built_for_the_tested_releases():
     lists = (ROOT / f"scripts/libtorch{suffix}.txt" for suffix in ("", "-newest"))
     releases = (re.findall(r"\ntorch==(\d+\.\d+)", it.read_text())[0] for it in lists)

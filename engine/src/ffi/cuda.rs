@@ -14,6 +14,25 @@ use torch_sys::C_tensor;
 use super::gradient::{outcome_of, tensors};
 use crate::model::Error;
 
+/// The libraries that `import torch` takes from NVIDIA's wheels, each after those that it needs.
+const PRELOADED: [&str; 15] = [
+    "cublasLt",
+    "cublas",
+    "cudnn",
+    "nvrtc",
+    "cudart",
+    "cupti",
+    "nvJitLink",
+    "cufft",
+    "curand",
+    "cusparse",
+    "cusparseLt",
+    "cusolver",
+    "nccl",
+    "nvshmem_host",
+    "cufile",
+];
+
 type Inputs = *const *const C_tensor;
 type Outputs = *mut *mut C_tensor;
 
@@ -44,13 +63,19 @@ unsafe extern "C" {
 /// Programs do not link to that library, so one binary serves machines with and without GPUs.
 /// Fails with the dynamic loader's message, which names the missing library.
 pub fn load_cuda() -> Result<(), String> {
-    let library = open(c"libtorch_cuda.so", libc::RTLD_NOW | libc::RTLD_GLOBAL)?;
-    let mut origin = [0_u8; libc::PATH_MAX as usize + 1];
-    // SAFETY: it writes the library's folder, which is a path.
-    unsafe { libc::dlinfo(library, libc::RTLD_DI_ORIGIN, origin.as_mut_ptr().cast()) };
-    let origin = CStr::from_bytes_until_nul(&origin).unwrap_or_default();
-    for path in nvrtc_libraries(Path::new(OsStr::from_bytes(origin.to_bytes()))) {
-        let path = CString::new(path.as_os_str().as_bytes()).unwrap_or_default();
+    let load = || open(c"libtorch_cuda.so", libc::RTLD_NOW | libc::RTLD_GLOBAL);
+    let library = load().or_else(|_| {
+        // As in `import torch`. A library that was found on the library path may be that of an
+        // older toolkit (pytorch#152783), and one that is already loaded takes its place.
+        let linked = open(c"libtorch_cpu.so", libc::RTLD_LAZY)?;
+        for path in wheel_libraries(linked, &PRELOADED) {
+            let _ = open(&path, libc::RTLD_LAZY);
+        }
+        load()
+    })?;
+    // cuDNN's attention and some operators are compiled at run time. They open NVRTC and its
+    // builtins by name and without a run path, which only works if those are already loaded.
+    for path in wheel_libraries(library, &["nvrtc", "nvrtc-builtins"]) {
         open(&path, libc::RTLD_LAZY)?;
     }
     Ok(())
@@ -68,20 +93,20 @@ fn open(library: &CStr, flags: c_int) -> Result<*mut c_void, String> {
     }
 }
 
-/// NVRTC and its builtins, in the wheels beside libtorch's `lib` folder. cuDNN's attention and
-/// some operators are compiled at run time. They open both libraries by name and without a run
-/// path, which only works if they are already loaded, as they are after `import torch`.
-fn nvrtc_libraries(lib: &Path) -> impl Iterator<Item = PathBuf> {
+/// The libraries with these `names`, in that order, in NVIDIA's wheels beside a `library` of torch.
+fn wheel_libraries(library: *mut c_void, names: &[&str]) -> Vec<CString> {
+    let mut origin = [0_u8; libc::PATH_MAX as usize + 1];
+    // SAFETY: it writes the library's folder, which is a path.
+    unsafe { libc::dlinfo(library, libc::RTLD_DI_ORIGIN, origin.as_mut_ptr().cast()) };
+    let origin = CStr::from_bytes_until_nul(&origin).unwrap_or_default();
+    let wheels = Path::new(OsStr::from_bytes(origin.to_bytes())).join("../../nvidia");
     let list = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
-    let files =
-        list(lib.join("../../nvidia")).flat_map(move |wheel| list(wheel.path().join("lib")));
-    let is_nvrtc = |file: &fs::DirEntry| {
-        let name = file.file_name();
-        ["libnvrtc.so.", "libnvrtc-builtins.so."]
-            .iter()
-            .any(|start| name.as_bytes().starts_with(start.as_bytes()))
-    };
-    files.filter(is_nvrtc).map(|file| file.path())
+    let files = Vec::from_iter(list(wheels).flat_map(|wheel| list(wheel.path().join("lib"))));
+    let named = names.iter().flat_map(|name| {
+        let start = format!("lib{name}.so.");
+        files.iter().filter(move |file| file.file_name().as_bytes().starts_with(start.as_bytes()))
+    });
+    named.filter_map(|file| CString::new(file.path().as_os_str().as_bytes()).ok()).collect()
 }
 
 /// Major, minor and patch version of the loaded cuBLAS; `None` if it is linked statically.

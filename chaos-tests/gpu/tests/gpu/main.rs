@@ -4,6 +4,7 @@
 mod null {
     mod job;
     mod kernels;
+    mod machines;
     mod matrix;
     mod memory;
     mod rules;

@@ -3,8 +3,22 @@
 import os
 import shlex
 import sys
+from importlib import metadata
+from pathlib import Path
 
 from . import libtorch
+
+
+def nvidia_wheels_elsewhere(torch_site: Path) -> list[Path]:
+    """The libraries that `import torch` finds in other folders of `sys.path` than its own."""
+    sites = (
+        Path(site) for site in sys.path if site and Path(site).resolve() != torch_site.resolve()
+    )
+    found = [lib for site in sites for lib in sorted(site.glob("nvidia/*/lib"))]
+    # A torch that was not built for these wheels must keep its own libraries.
+    if found and any(it.startswith("nvidia-") for it in metadata.requires("torch") or []):
+        return found
+    return []
 
 
 def engine_variables() -> dict[str, str]:
@@ -20,8 +34,9 @@ def engine_variables() -> dict[str, str]:
     library = torch.bindings()
     # Only commands that need the engine run this, because it may compile.
     prepare = [sys.executable, "-I", libtorch.__file__, str(torch.folder), str(library)]
+    folders = [torch.folder / "lib", *nvidia_wheels_elsewhere(torch.folder.parent)]
     return {
-        "ELASTIC_LIBTORCH_LIB": str(torch.folder / "lib"),
+        "ELASTIC_LIBTORCH_LIB": os.pathsep.join(map(str, folders)),
         "ELASTIC_BINDINGS": str(library),
         "ELASTIC_PREPARE_ENGINE": shlex.join(prepare),
     }
