@@ -78,7 +78,7 @@ pub struct Options {
     pub connect: Micros,
     /// `checkpoint.recovery`.
     pub recovery_checkpoints: bool,
-    /// `elastic.background_connect`. It hides 70% of `connect` at best.
+    /// `elastic.background_connect`. It hides 35% of `connect` at best.
     pub background_connect: bool,
     /// `elastic.max_peer_copies`, unless it has its default.
     #[doc(hidden)]
@@ -178,6 +178,8 @@ impl<'a> Player<'a> {
         let turn = replay.step_time(1) / Micros::from(replay.micro_batches());
         (world.turn, world.saves_for_recovery) = (Some(turn), options.recovery_checkpoints);
         (world.peer_copies, world.saves_in_background) = (replay.peer_copies, replay.async_saves);
+        // An estimate for NVLink nodes, where the first contacts take about half of the time.
+        world.foreground_percent = 65;
         (world.connects_in_background, world.background_failures) = (options.background_connect, 0);
         world.max_peer_copies = options.max_peer_copies.unwrap_or(world.max_peer_copies);
         world.set_max_failures(replay.max_failures);
@@ -453,15 +455,15 @@ mod tests {
     }
 
     #[test]
-    fn a_join_hides_most_of_its_connect_time_behind_the_steps() {
+    fn a_join_hides_a_part_of_its_connect_time_behind_the_steps() {
         let mut replay = replay(true);
         (replay.settings.nodes, replay.settings.save_every) = (3, 1000);
         replay.changes = vec![(200 * S, 3, Change::Add)];
         let steps = |background_connect| {
-            let options = Options { connect: 100 * S, background_connect, ..Options::default() };
+            let options = Options { connect: 200 * S, background_connect, ..Options::default() };
             replay.run_with(options).unwrap().steps
         };
-        // Three ranks take steps of 27 s during those 70 s, and four ranks steps of 20 s.
+        // Three ranks take steps of 27 s during the hidden 70 s, and four ranks steps of 20 s.
         assert!((2..=3).contains(&(steps(true) - steps(false))));
     }
 

@@ -194,6 +194,9 @@ pub struct World {
     pub peer_capacity: u32,
     /// Whether workers that start from now on create communicators in the background.
     pub connects_in_background: bool,
+    /// The percentage of a connect that needs the device even then: freeing the old communicators,
+    /// and first contact with each peer.
+    pub(crate) foreground_percent: Micros,
     /// The percentage of such attempts that fail, on each rank.
     pub background_failures: u64,
     /// Phases that take exactly this long on every rank.
@@ -267,6 +270,7 @@ impl World {
             peer_copies: !seed.is_multiple_of(5),
             max_peer_copies: job::peers::DEFAULT_COPIES,
             peer_capacity: u32::MAX,
+            foreground_percent: 30,
             connects_in_background: !seed.is_multiple_of(11),
             background_failures: 5,
             saves_in_background: !seed.is_multiple_of(3),

@@ -9,14 +9,6 @@ use job::{Era, Generation, activity::Phase};
 use super::{Happening, Micros, World};
 use crate::world::Event;
 
-/// The percentage of [`Phase::Connecting`] that needs the device: freeing the old communicators,
-/// and first contact with each peer. It is an assumption.
-const FOREGROUND_PERCENT: Micros = 30;
-
-pub(super) fn foreground(connect: Micros) -> Micros {
-    connect * FOREGROUND_PERCENT / 100
-}
-
 /// A worker's attempt to connect a generation in the background.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Background((Era, Generation), Stage);
@@ -29,6 +21,10 @@ enum Stage {
 }
 
 impl World {
+    pub(super) fn foreground(&self, connect: Micros) -> Micros {
+        connect * self.foreground_percent / 100
+    }
+
     /// Waits for the other ranks until `timeout`. The last to arrive starts the attempt for all.
     pub(super) fn connect_in_background(
         &mut self,
@@ -52,7 +48,7 @@ impl World {
         let connect = self.length(Phase::Connecting);
         for peer in ranks {
             self.workers[peer].device.background = Some(running);
-            let after = connect - foreground(connect) + self.random.range(100, 2_000);
+            let after = connect - self.foreground(connect) + self.random.range(100, 2_000);
             // The attempt may fail on one rank and succeed on the others.
             let fails = self.random.percent(self.background_failures);
             self.end_later(after, peer, running, !fails);

@@ -20,9 +20,7 @@ use job::{
 };
 
 use super::{
-    Happening, History, Micros, Place, World, WriteState,
-    background::{Background, foreground},
-    mesh::What,
+    Happening, History, Micros, Place, World, WriteState, background::Background, mesh::What,
     shards::Shards,
 };
 use crate::{
@@ -211,7 +209,7 @@ impl World {
             Some(Part::Stuck) => {}
             Some(Part::Atomic(phase) | Part::Blocks(phase)) => {
                 let (adopts, length) = (device.adopts, self.length(phase));
-                let length = if adopts { foreground(length) } else { length };
+                let length = if adopts { self.foreground(length) } else { length };
                 self.transmit(w, self.traffic(w, phase), length, Happening::Wake(ticket));
             }
             Some(Part::Collective(what)) => {
