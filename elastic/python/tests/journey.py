@@ -46,7 +46,8 @@ def to_fleet_files(kind, wheel, steps, doubles):
     assert Path("demo/requirements.txt").exists() == (kind != "llama")
     assert ("pip install -r requirements.txt" in started) == (kind != "llama")
     limit = f"--training.steps {steps}"
-    step, digest = result(shell(f"{printed(started, 'elastic run')} {limit}"))
+    on_the_cpu = printed(started, "elastic run").removesuffix(" --elastic.device cuda")
+    step, digest = result(shell(f"{on_the_cpu} {limit}"))
     assert step == steps
     plan = shell(f"{printed(started, 'elastic plan', DOLLARS=1.5)} {limit}")
     command = printed(plan, "elastic init", ZONE="us-east-1a", WHEEL=wheel)

@@ -94,7 +94,8 @@ def check_readme() -> tuple[int, str]:
         output = train_through_a_kill(page, "elastic init", "outputs/finetune")
         page.run("elastic ckpt to-hf")
         AUTO.from_pretrained(page.folder / "hf-model")
-        page.substitute("s3://my-bucket/my-run", "bucket --elastic.device cpu --print-config")
+        page.substitute("s3://my-bucket/my-run", "bucket --print-config")
+        page.substitute("--elastic.device cuda", "--elastic.device cpu")
         assert re.search(r"\nmin_nodes = 4\b", page.run("--min-nodes 4"))
     return result(output)
 
@@ -121,6 +122,7 @@ def test_campaign_finetune_guide() -> None:
     Process(ELASTIC, "init", "examples", "--finetune").finish()
     Path("examples/data.jsonl").rename("chats.jsonl")
     with Page("docs/guides/finetune.md") as page:
+        page.substitute(" --elastic.device cuda", "")
         page.run("elastic init")
         page.run("--standalone 1")
         page.run("elastic finetune")
