@@ -12,6 +12,7 @@ use transport::collective::Gpu;
 
 use crate::{Device, Engine, Error, device::cuda};
 pub use crate::{
+    device::cuda::check_kernels,
     error::{catch_out_of_memory, out_of_memory},
     model::unit::flash::wide::wide_attention_falls_back,
     parallel::fsdp::rounds::{all_reduce_in_one_hop, keep_weights_gathered, recompute_activations},

@@ -15,14 +15,14 @@ use job::{
     health::Health,
     pipeline::Action,
     plan::{Plan, Purpose, Restore},
-    unstable::{FinalChecksums, FromWorker},
+    unstable::{FinalChecksums, FromWorker, gpus::NcclTimes},
 };
 use job_types::place;
 use ractor::ActorRef;
 use transport::collective::{
     AbortHandle, Communicator, Error as Collective, HostMesh, Listener, Record, State, Topology,
     blocked,
-    unstable::{GpuFault, PeerWatch},
+    unstable::{GpuFault, PeerWatch, SetupTimes},
 };
 
 use super::{
@@ -141,6 +141,9 @@ impl DeviceThread {
         script_memory
             .into_iter()
             .for_each(|memory| self.driver.report(FromWorker::ScriptMemory(memory)));
+        if let Some(check) = trainer.kernel_check() {
+            self.driver.report(FromWorker::KernelsChecked(check));
+        }
         self.driver.report(FromWorker::ProbesLinks);
         self.driver.report(FromWorker::ChecksLoads);
         self.driver.handle(Input::Built(settings, self.address));
@@ -167,6 +170,22 @@ impl DeviceThread {
         self.driver.background().dialer =
             Some(Dialer { job, listener, topology: trainer.topology(), connector });
         true
+    }
+}
+
+/// Every rank logs its times, and rank 0's become an event.
+fn report_nccl_times(driver: &Driver, mesh: &dyn Communicator) {
+    let SetupTimes { free, create, contact } = SetupTimes::take();
+    let times = NcclTimes {
+        generation: mesh.token().generation,
+        ranks: mesh.size() as u32,
+        free_seconds: free.as_secs_f64(),
+        create_seconds: create.as_secs_f64(),
+        contact_seconds: contact.as_secs_f64(),
+    };
+    tracing::info!("NCCL connected {times}");
+    if mesh.rank() == 0 {
+        driver.report(FromWorker::NcclConnected(times));
     }
 }
 
@@ -304,6 +323,9 @@ impl Device {
         if self.trains || (!leavers.is_empty() && trainer.hands_over_while_saving()) {
             trainer.set_leavers(leavers);
             trainer.introduce(&mut **mesh, deadline)?;
+        }
+        if mesh.is_stream_ordered() {
+            report_nccl_times(driver, &**mesh);
         }
         Ok(Output::Done)
     }

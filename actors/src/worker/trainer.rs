@@ -143,6 +143,12 @@ pub trait Trainer {
         None
     }
 
+    /// The result of the check of its GPU's kernels, when it was built.
+    #[doc(hidden)]
+    fn kernel_check(&self) -> Option<job::unstable::gpus::KernelCheck> {
+        None
+    }
+
     /// The GPU whose links a probe tests (LINK-1), after freeing its cached memory. It is called
     /// between steps, on all ranks.
     #[doc(hidden)]

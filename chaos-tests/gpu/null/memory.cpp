@@ -7,6 +7,7 @@
 #include <cstdlib>
 #include <cstring>
 #include <map>
+#include <atomic>
 #include <mutex>
 
 #include "null.h"
@@ -133,12 +134,15 @@ void expect_device(const char *who, const void *address, size_t bytes) {
   }
 }
 
-// Zeros, except for the one size that NULL_CUDA_DOWNLOAD names.
+static std::atomic<bool> is_spoiled;
+void spoil_next_download() { is_spoiled = true; }
+
+// Zeros, except for the one size that NULL_CUDA_DOWNLOAD names, and after NULL_CUDA_WRONG's kernel.
 static void download(void *to, size_t bytes) {
   const char *wanted = getenv("NULL_CUDA_DOWNLOAD");
   size_t count = 0;
   int64_t value = 0;
-  memset(to, 0, bytes);
+  memset(to, is_spoiled.exchange(false) ? 0x3f : 0, bytes);
   if (wanted && sscanf(wanted, "%zux%ld", &count, &value) == 2 && bytes == count * sizeof value)
     std::fill_n(static_cast<int64_t *>(to), count, value);
   if (null_cuda_on_download) null_cuda_on_download(to, bytes);

@@ -12,6 +12,7 @@
 #   NULL_CUDA_GPU        A100 or B200 instead; or T4, A10G, L4 or RTX5090, without NVLink and peer access
 #   NULL_CUDA_MEMORY     the bytes of a GPU
 #   NULL_CUDA_DOWNLOAD   NxV: downloads of the size of N int64 values give V for each
+#   NULL_CUDA_WRONG      a kernel's name: the first download after each of its launches is not zeros
 #   NULL_CUDA_TIME       kernels and copies take their estimated time, multiplied by this; 0 by default.
 #                        The estimate is 2 us for a small kernel, so 1000 gives a tiny model slow steps.
 #   NULL_CUDA_LOG        an existing folder in which each process writes PID.log, with these lines:
@@ -43,6 +44,7 @@
 #                process, `stall` for 5 s, or `fail`. `break` fails every Nth while the file exists.
 #                The CALL `send` is the middle of a transfer: half of a message has left its socket.
 #     mute.LINK  transfers never arrive. LINK is a GPU, or a pair such as 0-2, lower number first.
+#     mute.p2p   no transfer arrives unless NCCL_P2P_DISABLE=1, as on a PCIe machine with ACS
 #     slow.LINK  transfers are limited to the bytes per second in the file
 set -euo pipefail
 

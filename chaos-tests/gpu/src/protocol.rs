@@ -70,6 +70,8 @@ pub enum Request {
     CompareKernels(usize),
     /// Compares a group of fused kernels with libtorch. The rank exits if they differ.
     CheckFused(String),
+    /// Checks all kernels, as a worker does at its start. Replies with the warning, if any.
+    CheckKernels,
     /// Arms a fault of the NCCL double.
     Inject(String),
     /// Hides the Nth stream wait from now from the race checker.

@@ -232,7 +232,7 @@ pub extern "C" fn cuFuncLoad(kernel: *const Kernel) -> u32 {
 pub unsafe extern "C" fn cuModuleLoadData(module: *mut *mut Module, text: *const c_char) -> u32 {
     fail_if_dead!();
     // SAFETY: the text ends with a zero.
-    let text = unsafe { CStr::from_ptr(text) }.to_string_lossy();
+    let text = crate::fault::replace_ptx(&unsafe { CStr::from_ptr(text) }.to_string_lossy());
     let report = |unknown| eprintln!("nccl-double: unsupported PTX: {unknown}");
     let Ok(parsed) = Module::parse(&text).map_err(report) else { return INVALID_PTX };
     // SAFETY: as above.

@@ -1,5 +1,6 @@
 //! Injected faults: a comma-separated list of `KIND[@N]`, from `NCCL_DOUBLE_FAULT` or
-//! [`ncclDoubleInject`]. Groups are counted from 0, over the whole process.
+//! [`ncclDoubleInject`]. Groups are counted from 0, over the whole process. The item `ptx=FILE`
+//! loads that file in place of the module that begins with the same kernel.
 
 use std::{
     ffi::{CStr, c_char},
@@ -27,7 +28,7 @@ pub enum Fault {
     IllegalAddress,
     /// `assertion`: the same, with the error of a device-side assertion.
     Assertion,
-    /// `init-hangs`: no init, split, shrink or grow completes, here and so on all ranks.
+    /// `init-hangs`: no init or split completes, here and so on all ranks.
     InitHangs,
     /// `slow-init`: each of those takes N milliseconds.
     SlowInit,
@@ -43,6 +44,7 @@ struct Plan {
     faults: Vec<(Fault, u64)>,
     groups: u64,
     sticky_error: Option<u32>,
+    ptx: Option<String>,
 }
 
 static PLAN: LazyLock<Mutex<Plan>> =
@@ -68,9 +70,12 @@ fn parse(text: &str) -> Plan {
         };
         Some((fault, number.parse().ok()?))
     };
-    let faults: Option<_> = text.split_terminator(',').map(one).collect();
+    let (files, faults): (Vec<_>, Vec<_>) =
+        text.split_terminator(',').partition(|item| item.starts_with("ptx="));
+    let ptx = files.first().map(|item| std::fs::read_to_string(&item[4..]).expect("a PTX file"));
+    let faults: Option<_> = faults.into_iter().map(one).collect();
     let faults = faults.unwrap_or_else(|| panic!("unknown fault in {text:?}"));
-    Plan { faults, groups: 0, sticky_error: None }
+    Plan { faults, groups: 0, sticky_error: None, ptx }
 }
 
 /// Replaces the faults, restarts the group count and clears a sticky error. An empty text
@@ -95,6 +100,13 @@ pub fn strikes() -> Option<Fault> {
         Fault::Assertion,
     ];
     kinds.into_iter().find(|kind| plan.faults.contains(&(*kind, plan.groups - 1)))
+}
+
+/// The text to load in place of `module`.
+pub fn replace_ptx(module: &str) -> String {
+    let first = |text: &str| Some(text.split_once(".entry")?.1.split_once('(')?.0.to_owned());
+    let other = lock(&PLAN).ptx.clone().filter(|other| first(other) == first(module));
+    other.unwrap_or_else(|| module.into())
 }
 
 /// Kills the contexts of this process.

@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use crate::{calls::Call, links::Id};
+use crate::{calls::Call, counters::Counter, links::Id};
 
 // Collectives share a ring. Sends and receives have a connection for each direction.
 const RING: u8 = 0;
@@ -65,6 +65,7 @@ impl Connections {
             let request = [&[theirs][..], &rank.to_le_bytes()].concat();
             if self.socket.send_to_addr(&request, &address(self.id, peer)).is_ok() {
                 self.requested.insert((peer, kind));
+                Counter::NcclPeers.add((kind == SEND).into());
             }
         }
         let mut request = [0; 1 + size_of::<usize>()];

@@ -118,7 +118,10 @@ fn three_nodes_pass_and_write_one_report() {
     let outcomes = report["stages"]["freeze"].as_object().expect("the outcome of each node");
     assert_eq!(outcomes.values().filter(|outcome| outcome["frozen"].is_string()).count(), 1);
     let left = |name| fs::read_dir(folder.join(name)).expect("a folder").count();
-    assert_eq!((left("n2"), left("shared/doctor")), (1, 0), "only the report is left");
+    assert_eq!((left("n2"), left("shared/doctor")), (2, 0), "only the reports are left");
+    let summary = fs::read_to_string(folder.join("n2/doctor-report.txt")).expect("a summary");
+    assert!(summary.contains("NCCL_DEBUG") && summary.contains("\nok   digests "), "{summary}");
+    assert!(!summary.contains(TOKEN) && !summary.contains("hunter2"), "{summary}");
 }
 
 #[test]
@@ -204,6 +207,16 @@ fn campaign_a_dead_nccl_link_is_named() {
     let output = on_null_gpus("0,1,2", 3, Some("mute.0-2"));
     let [link] = lines(&output, "FAIL", "links")[..] else { panic!("not one link") };
     assert!(link.starts_with("n1 to n3 is broken"));
+    assert_eq!(lines(&output, "note", "P2P"), ["NCCL_P2P_DISABLE=1 does not cure it"]);
+}
+
+#[test]
+#[ignore = "campaign: waits for NCCL to time out"]
+fn campaign_a_peer_to_peer_hang_is_cured() {
+    for (gpus, nodes) in [("0,1", 1), ("0,1", 2)] {
+        let output = on_null_gpus(gpus, nodes, Some("mute.p2p"));
+        assert!(lines(&output, "note", "P2P")[0].starts_with("NCCL_P2P_DISABLE=1 cures it"));
+    }
 }
 
 #[test]
@@ -214,4 +227,7 @@ fn campaign_all_gpus_are_used_and_timed_against_the_plan() {
     assert!(lines(&output, "ok", "training")[0].starts_with("12 steps on 4 ranks"));
     assert_eq!(lines(&output, "ok", "recovery").len(), 1);
     assert_eq!(lines(&output, "ok", "freeze").len(), 1);
+    assert!(lines(&output, "ok", "kernels")[0].ends_with("passed; fused kernels: passed"));
+    let times = lines(&output, "ok", "NCCL times");
+    assert!(times.len() == 3 && times[1].contains("; then "), "{times:?}");
 }

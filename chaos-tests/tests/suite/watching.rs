@@ -442,3 +442,21 @@ fn div_2_a_loss_that_explodes_reaches_the_webhook_while_the_job_runs() {
     let alert = job.wait("an alert", |_| server.alerts("divergence").pop());
     assert_says(&alert["text"].to_string(), "the loss had fallen to");
 }
+
+#[test]
+fn a_job_on_the_cpu_beside_unusable_gpus_says_so_in_its_status_and_in_an_alert() {
+    let (mut job, server) = (Job::fake(), Server::start());
+    job.write("pace", "100000");
+    // The double's driver shows GPUs, which this job's worker cannot use.
+    let double = chaos_tests::harness::elastic().with_file_name("deps/libnccl_double.so");
+    std::os::unix::fs::symlink(double, job.path("libcuda.so.1")).unwrap();
+    let mut command = job.command("a", "a", "--elastic.device auto");
+    server.receive(command.env("LD_LIBRARY_PATH", job.path("")).env("CUDA_VISIBLE_DEVICES", "0"));
+    job.spawn("a", &mut command);
+    job.trains(&["a"]);
+    let alert = job.wait("the alert", |_| server.alerts("gpus_unused").pop());
+    assert_says(alert["message"].as_str().unwrap(), "selects the CPU");
+    assert_says(&job.output("status", 0), "the GPUs are unused: ");
+    let status: Value = serde_json::from_str(&job.output("status --json", 0)).unwrap();
+    assert_eq!(status["job"]["unused_gpus"], alert["message"]);
+}

@@ -38,7 +38,8 @@ impl Config {
             Ok([_, stderr]) if stderr.is_empty() => {
                 "the worker cannot use this machine's GPU".into()
             }
-            Ok([_, stderr]) => stderr,
+            // libtorch may have printed warnings before the worker's reason.
+            Ok([_, stderr]) => stderr.lines().next_back().unwrap_or_default().into(),
             Err(error) => {
                 let line = error.lines().next().unwrap_or_default();
                 format!("this machine has a GPU, but the worker's `device` command failed ({line})")

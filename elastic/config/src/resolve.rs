@@ -24,6 +24,8 @@ pub struct Resolved {
     pub given: BTreeMap<String, Value>,
     /// What the user should know, such as the keys that have no effect.
     pub notes: Vec<String>,
+    /// Why `elastic.device = "auto"` has selected the CPU of a machine with GPUs.
+    pub unused_gpus: Option<String>,
     /// `--fresh`. Use [`Self::start`] to find out what that means.
     pub is_fresh: bool,
     /// What [`Self::start`] has read.

@@ -738,6 +738,12 @@ schema! {
         /// Training device. auto uses GPUs if the driver and libtorch support them, and the CPU
         /// otherwise. cuda fails without GPUs.
         device: Device = Device::Auto, Anything, Node;
+        /// Use the engine's fused GPU kernels, if they pass their check at a worker's start. All
+        /// nodes must agree.
+        fused_kernels: bool = true, Anything, Node added;
+        /// Refuse to train if the GPU's optimizer, norm or reduction kernels give other values than
+        /// the CPU.
+        check_kernels: bool = true, Anything, Node added;
         /// Path of the worker program. It defaults to elastic-worker next to elastic.
         worker_bin: Option<String> = None, NonEmpty, Node;
     }

@@ -146,6 +146,8 @@ mod era;
 pub mod explosion;
 pub mod failure;
 #[allow(missing_docs, reason = "only reachable through `unstable`")]
+mod gpu_reports;
+#[allow(missing_docs, reason = "only reachable through `unstable`")]
 mod hosts;
 pub mod incident;
 pub mod leader;

@@ -105,3 +105,11 @@ impl Probe {
         self.links.iter().filter(|link| link.nodes[0] != link.nodes[1])
     }
 }
+
+/// Whether all ranks of `plan` have one address, or are on the loopback interface.
+#[must_use]
+pub fn is_one_machine(plan: &crate::plan::Plan) -> bool {
+    let mut addresses = plan.members.iter().map(|member| member.address.ip());
+    let first = addresses.next();
+    addresses.all(|ip| Some(ip) == first || ip.is_loopback())
+}

@@ -76,6 +76,11 @@ pub mod links {
     pub use crate::probe::*;
 }
 
+/// What workers report about their GPUs.
+pub mod gpus {
+    pub use crate::gpu_reports::*;
+}
+
 /// Keeps the records of [`crate::supervised`] up to date.
 pub mod supervised {
     pub use crate::supervised::updates::{catch_up, prune_lost, record_message};

@@ -109,6 +109,11 @@ impl<S: Strategy> ScriptTrainer<S> {
         let detects = self.config.elastic.stragglers != Stragglers::Off;
         let cluster = Cluster::introduce(comm, (self.mesh, &host), &self.peers, detects, deadline);
         self.protection.cluster = Some(cluster.map_err(failed)?);
+        // No watchdog ends a hang while NCCL connects.
+        let deadline = match comm.is_stream_ordered() {
+            true => Instant::now() + self.config.init_timeout(),
+            false => deadline,
+        };
         S::connect(self, &ranks, comm, deadline)
     }
 

@@ -18,16 +18,17 @@ use shards::{
     accumulator::BufferSpec,
     save::{Download, PendingSnapshot},
     unstable::{
+        Contact,
         all_reduce::{AllReduce, Routes},
         policy::Context,
         vote::cast,
     },
 };
 use trajectory::vote::Ballot;
-use transport::collective::{Communicator, Dtype, Reduce};
+use transport::collective::{Communicator, Dtype};
 
 use crate::{
-    block::Block,
+    block::{Block, Device},
     exceptions::Task,
     failure::{Failure, failed, fatal},
     step::{Loss, SEQUENCE_PARTS},
@@ -41,31 +42,37 @@ pub(crate) struct Replicated {
     routes: Option<Routes>,
 }
 
-impl Strategy for Replicated {
-    fn warm_up(trainer: &ScriptTrainer<Self>, mesh: &mut dyn Communicator) -> Result<()> {
-        let deadline = Instant::now() + trainer.config.init_timeout();
-        let mut block = Block::empty(mesh.size(), Dtype::F32, trainer.sizes.gpu).map_err(failed)?;
-        mesh.all_reduce(Reduce::Sum, block.view_mut()?, deadline)?;
-        Ok(mesh.synchronize(deadline)?)
-    }
+fn contact(
+    mesh: &mut dyn Communicator,
+    teams: &Teams,
+    device: Device,
+    deadline: Instant,
+) -> shards::Result<()> {
+    let mut contact = Contact::<Block>::new(mesh.size(), device, deadline)?;
+    contact.all_reduce(mesh, teams)?;
+    contact.finish(mesh)
+}
 
+impl Strategy for Replicated {
     fn connect(
         trainer: &mut ScriptTrainer<Self>,
         _: &[Node],
-        _: &mut dyn Communicator,
-        _: Instant,
+        mesh: &mut dyn Communicator,
+        deadline: Instant,
     ) -> Result<()> {
         let workload = Workload { shares: trainer.shares.clone(), idle: Default::default() };
         Self::assign(trainer, workload);
-        Ok(())
+        match trainer.teams() {
+            Some(teams) if mesh.is_stream_ordered() => {
+                contact(mesh, &teams, trainer.sizes.gpu, deadline).map_err(failed)
+            }
+            _ => Ok(()),
+        }
     }
 
     fn assign(trainer: &mut ScriptTrainer<Self>, workload: Workload) {
-        let groups = all_reduce_groups(trainer.mesh, Sharding::Replicated);
-        trainer.strategy.routes = trainer.protection.cluster.as_ref().map(|cluster| {
-            let node = |rank: u32| &cluster.hosts()[rank as usize].node;
-            Routes::new(&Teams::new(groups, trainer.rank as u32, node), &workload.shares)
-        });
+        trainer.strategy.routes =
+            trainer.teams().map(|teams| Routes::new(&teams, &workload.shares));
         trainer.shares = workload.shares;
     }
 
@@ -122,6 +129,13 @@ impl Strategy for Replicated {
 }
 
 impl ScriptTrainer<Replicated> {
+    /// The hierarchy of the all-reduce, once the ranks have met.
+    fn teams(&self) -> Option<Teams> {
+        let hosts = self.protection.cluster.as_ref()?.hosts();
+        let groups = all_reduce_groups(self.mesh, Sharding::Replicated);
+        Some(Teams::new(groups, self.rank as u32, |rank| &hosts[rank as usize].node))
+    }
+
     fn compute_gradient(&mut self, cx: &mut Context) -> Result<Vec<u8>> {
         let Context { abort, deadline, .. } = *cx;
         let mesh = &mut *cx.comm;

@@ -48,11 +48,6 @@ pub(crate) trait Strategy: Sized + 'static {
     /// Takes the host communicator of [`Self::split`].
     fn adopt(&mut self, _: Option<Box<dyn Communicator>>) {}
 
-    /// Makes NCCL allocate its buffers for each peer now, before PyTorch's cache takes the memory.
-    fn warm_up(_: &ScriptTrainer<Self>, _: &mut dyn Communicator) -> Result<()> {
-        Ok(())
-    }
-
     /// Prepares the generation's steps, once the ranks have described their nodes to each other.
     fn connect(
         trainer: &mut ScriptTrainer<Self>,

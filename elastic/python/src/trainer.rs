@@ -13,6 +13,7 @@ use actors::worker::{
 };
 use common::error::describe;
 use config::Config;
+use job::unstable::gpus::{self, KernelCheck};
 use job::{
     Era, Generation, Step, Token,
     explosion::Rise,
@@ -222,6 +223,10 @@ impl<S: Strategy> ScriptTrainer<S> {
         self.node = start.node.to_string();
         self.parallel = start.spec.parallel;
         let kernels = Block::kernels(self.sizes.gpu).map_err(|error| error.to_string())?;
+        if self.config.elastic.check_kernels {
+            shards::unstable::check_kernels::<Block>(self.sizes.gpu)
+                .map_err(|it| it.to_string())?;
+        }
         self.free_gpu_memory = kernels.and_then(|kernels| kernels.gpu.free_memory().ok());
         Ok(settings)
     }
@@ -362,9 +367,7 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
             let Some(kernels) = Block::kernels(this.sizes.gpu).map_err(failed)? else {
                 return Ok(Box::new(host) as Box<dyn Communicator>);
             };
-            let mut mesh = kernels.gpu.connect_with(host, Default::default(), deadline)?;
-            S::warm_up(this, &mut mesh)?;
-            Ok(Box::new(mesh))
+            Ok(Box::new(kernels.gpu.connect_with(host, Default::default(), deadline)?))
         })
     }
 
@@ -377,6 +380,11 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
 
     fn script_memory(&self) -> Option<ScriptMemory> {
         self.reported_memory.map(|reported| self.strategy.memory(reported))
+    }
+
+    fn kernel_check(&self) -> Option<KernelCheck> {
+        let required = gpus::Verdict::unless_off(self.config.elastic.check_kernels);
+        self.sizes.gpu.map(|_| KernelCheck { required, fused: None, warning: None })
     }
 
     fn gpu_for_probe(&mut self) -> Option<collective::Gpu> {
@@ -407,7 +415,7 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
 
     fn adopt(
         &mut self,
-        mut mesh: Box<dyn Communicator>,
+        mesh: Box<dyn Communicator>,
     ) -> Result<Box<dyn Communicator>, TrainerError> {
         self.serve(|this| {
             if let Some(kernels) = Block::kernels(this.sizes.gpu).map_err(failed)? {
@@ -415,7 +423,6 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
             }
             this.strategy
                 .adopt(this.next_comm.lock().unwrap_or_else(PoisonError::into_inner).take());
-            S::warm_up(this, &mut *mesh)?;
             Ok(mesh)
         })
     }

@@ -233,3 +233,10 @@ def test_campaign_a_job_continues_with_the_kernels_that_it_began_with(has_choice
     assert f"the workspace is {None if has_choices else ':4096:8'}" in output
     assert set(launches(MASKED_BACKWARD)) == (set() if has_choices else {8})
     assert bool(launches(FLASH_BACKWARD)) == has_choices
+
+
+def test_a_script_does_not_train_with_a_wrong_reduction_kernel() -> None:
+    Process(ELASTIC, "init").finish()
+    command = [ELASTIC, "run", "train.py", "--standalone=1", "--training.steps=1"]
+    output = on_gpus(*command, NULL_CUDA_WRONG="elastic_add").finish(3)
+    assert "kernel elastic_add gives other values" in output and "check_kernels" in output

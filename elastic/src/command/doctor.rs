@@ -79,9 +79,13 @@ impl Line {
         Self { mark: Mark::Fail, check: check.into(), text }
     }
 
-    fn print(&self) {
+    fn text(&self) -> String {
         let mark = ["ok", "note", "FAIL"][self.mark as usize];
-        print(&format!("{mark:<5}{:<12}{}\n", self.check, appender::hide_passwords(&self.text)));
+        format!("{mark:<5}{:<12}{}\n", self.check, appender::hide_passwords(&self.text))
+    }
+
+    fn print(&self) {
+        print(&self.text());
     }
 }
 

@@ -113,6 +113,9 @@ fn condition_lines(job: &Overview) -> Vec<String> {
     }
     let refusal = job.refusal.as_deref().filter(|_| nodes.wanted > 0);
     lines.extend(refusal.map(|why| format!("nodes are being refused: {}", printable(why))));
+    lines.extend(
+        job.unused_gpus.as_deref().map(|why| format!("the GPUs are unused: {}", printable(why))),
+    );
     lines.extend(job.node_hours().map(|hours| format!("node hours: {hours:.2}")));
     lines.extend(overview::digest_lines(job));
     lines
@@ -122,6 +125,9 @@ fn condition_lines(job: &Overview) -> Vec<String> {
 fn overview_of(status: &Status, agents: &[Status]) -> Overview {
     let leader = agents.iter().find(|agent| status.leader.as_ref() == Some(&agent.node));
     let mut overview = Overview::of(&leader.unwrap_or(status).job);
+    // The leader's machine may have no GPUs.
+    let unused_gpus = agents.iter().find_map(|agent| Overview::of(&agent.job).unused_gpus);
+    overview.unused_gpus = overview.unused_gpus.or(unused_gpus);
     // A worker that stands by keeps its last step.
     let workers =
         agents.iter().flat_map(|agent| &agent.workers).filter(|worker| worker.rank.is_some());

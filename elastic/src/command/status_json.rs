@@ -57,6 +57,7 @@ struct JobSummary<'a> {
     reason: Option<&'a str>,
     since: Option<String>,
     refusal: Option<&'a str>,
+    unused_gpus: Option<&'a str>,
     /// Whether `elastic stop --hold` is in force. `None` while nodes answer.
     held: Option<bool>,
     total_steps: u64,
@@ -166,6 +167,7 @@ impl<'a> StatusJson<'a> {
                 reason: job.reason.as_deref(),
                 since: job.since.map(overview::time),
                 refusal: job.refusal.as_deref(),
+                unused_gpus: job.unused_gpus.as_deref(),
                 upload: job
                     .upload
                     .map(|(step, percent_left)| UploadSummary { step: step.0, percent_left }),

@@ -5,7 +5,8 @@ use std::process::ExitCode;
 use config::Config;
 use config::machine;
 use config::schema;
-use engine::Device;
+use engine::{Device, unstable::catch_out_of_memory};
+use job::unstable::gpus::{KernelCheck, Verdict};
 use transport::collective::{Gpu, Libraries, NCCL_ENVIRONMENT, unstable::nccl_defaults};
 
 /// The workspace of cuBLAS in revision 1, on which its choice of kernels may depend. libtorch needs
@@ -61,7 +62,10 @@ fn usable_gpus() -> Result<usize, String> {
         return Err("this machine has no NVIDIA GPU".into());
     }
     engine::load_cuda().map_err(|why| {
-        format!("this machine has a GPU, but libtorch cannot load CUDA ({why}); build with CUDA=1")
+        format!(
+            "this machine has a GPU, but libtorch cannot load CUDA ({why}); install a torch with \
+             CUDA, or in a clone build with CUDA=1"
+        )
     })?;
     match engine::gpus() {
         0 => Err(format!(
@@ -83,6 +87,25 @@ fn choose(slot: u32, gpus: usize) -> Result<Device, String> {
          set elastic.device = \"cpu\"",
         slot + 1
     ))
+}
+
+/// Opens a GPU and checks the kernels that `config` uses on it. `None` for the CPU.
+pub(crate) fn check_kernels(
+    device: Device,
+    config: &Config,
+) -> anyhow::Result<Option<KernelCheck>> {
+    let Device::Gpu(index) = device else { return Ok(None) };
+    let keys = &config.elastic;
+    let check = || engine::unstable::check_kernels(index, keys.fused_kernels, keys.check_kernels);
+    let problem = catch_out_of_memory(check).map_err(|error| match error {
+        // Its prefix would blame libtorch.
+        engine::model::Error::Torch(text) => anyhow::anyhow!(explain_first_use(text)),
+        error => error.into(),
+    })?;
+    let fused =
+        if problem.is_some() { Verdict::Failed } else { Verdict::unless_off(keys.fused_kernels) };
+    let required = Verdict::unless_off(keys.check_kernels);
+    Ok(Some(KernelCheck { required, fused: Some(fused), warning: problem }))
 }
 
 /// The error of the first computation. Some virtual GPUs cannot map expandable segments.

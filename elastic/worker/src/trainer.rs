@@ -2,6 +2,8 @@
 
 #![allow(clippy::result_large_err, reason = "the engine's public error type")]
 
+mod failure;
+
 use std::{
     cell::Cell,
     path::{Path, PathBuf},
@@ -22,7 +24,7 @@ use engine::{
     unstable::{
         PartialHash, Request, TASK, all_gather, all_reduce_in_one_hop, catch_out_of_memory,
         final_digests, flip_gradient_bits, gpu_without_cache, keep_weights_gathered, last_loss,
-        policy::{self, Context, Diverged},
+        policy::{self, Context},
         recompute_activations, wide_attention_falls_back,
     },
 };
@@ -39,11 +41,15 @@ use job::{
     recompute::Recompute,
     report::{Digests, FinalReport, Usage},
     shares::Shares,
-    unstable::cost::{Costs, Evaluation, Profile, Retreat},
+    unstable::{
+        cost::{Costs, Evaluation, Profile, Retreat},
+        gpus::KernelCheck,
+    },
 };
 use memmap2::MmapMut;
 use transport::collective::{self, Communicator, Gpu, HostMesh, Topology};
 
+use self::failure::Cause;
 use crate::{
     bit_flips::BitFlips,
     cuda, dataset,
@@ -105,18 +111,7 @@ pub(crate) struct EngineTrainer {
     layout: Option<(Costs, Evaluation)>,
     /// See [`Retreat::cap`].
     cap: Option<u64>,
-}
-
-/// What [`TrainerError::Fatal`], which holds only text, cannot say.
-#[derive(Clone, Copy, Default)]
-enum Cause {
-    #[default]
-    Other,
-    Kind(FailureKind),
-    /// `is_on_device` if it was the memory that the layout is for.
-    OutOfMemory {
-        is_on_device: bool,
-    },
+    kernel_check: Option<KernelCheck>,
 }
 
 /// A snapshot whose download the checkpoint writer waits for.
@@ -139,6 +134,7 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings)> {
     config.check_encryption()?;
     let corpus = dataset::open(&config)?;
     let device = cuda::device(config.elastic.device, start.slot).map_err(anyhow::Error::msg)?;
+    let kernel_check = cuda::check_kernels(device, &config)?;
     let mut arithmetic = catch_out_of_memory(|| engine::canary_digest(device, dtype(&config)))
         .map_err(|error| anyhow!(cuda::explain_first_use(error)))?;
     // Async TP rounds differently, which the canary's single rank cannot show.
@@ -182,6 +178,7 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings)> {
         cause: Cell::default(),
         layout: None,
         cap: None,
+        kernel_check,
     };
     if let Some(micro_batches) = start.spec.micro_batches {
         trainer.engine = Some(trainer.new_engine(micro_batches)?);
@@ -204,44 +201,6 @@ impl EngineTrainer {
 
     fn engine(&mut self) -> Result<&mut Engine, TrainerError> {
         self.engine.as_mut().ok_or_else(|| TrainerError::Fatal("no generation was entered".into()))
-    }
-
-    /// Calls the engine, and classifies its error.
-    fn call<T>(
-        &mut self,
-        call: impl FnOnce(&mut Engine) -> Result<T, engine::Error>,
-    ) -> Result<T, TrainerError> {
-        // The worker drops the error of a load that it has aborted.
-        self.cause.take();
-        let engine = self.engine()?;
-        catch_out_of_memory(|| call(engine)).map_err(|error| self.failed(error))
-    }
-
-    /// An error that the caller must return, since `failure_kind` and `retreat` get its cause.
-    fn fail(&self, cause: Cause, why: String) -> TrainerError {
-        self.cause.set(cause);
-        TrainerError::Fatal(why)
-    }
-
-    fn failed(&self, error: engine::Error) -> TrainerError {
-        use engine::Error::{Data, Ledger, Tokens};
-        if let Some(failure) = engine::unstable::out_of_memory(&error) {
-            let is_on_device = failure.is_on_gpu || self.device == Device::Host;
-            let layout = self.layout.as_ref().map(|(_, layout)| layout);
-            let why = out_of_memory::explain(&failure, layout, &self.config);
-            return self.fail(Cause::OutOfMemory { is_on_device }, why);
-        }
-        match error {
-            engine::Error::Collective(error) => TrainerError::Collective(error),
-            engine::Error::Model(engine::model::Error::Aborted) => TrainerError::Aborted,
-            engine::Error::Checkpoint(error) if error.is_damage() => {
-                TrainerError::Damaged(error.to_string())
-            }
-            Data(_) | Ledger(_) | Tokens(_) => {
-                self.fail(Cause::Kind(FailureKind::Data), error.to_string())
-            }
-            error => TrainerError::Fatal(error.to_string()),
-        }
     }
 
     /// Under a limit of the address space, the heap would keep all that a failed step has taken.
@@ -291,23 +250,13 @@ impl EngineTrainer {
                 if self.failed_starts >= START_ATTEMPTS && (is_alone || self.position().is_none()) {
                     return Err(TrainerError::Fatal(format!(
                         "NCCL failed to start {START_ATTEMPTS} times in a row: {error}; {}",
-                        collective::unstable::NCCL_START_ADVICE
+                        collective::unstable::nccl_start_advice(is_alone)
                     )));
                 }
             }
             Err(_) => {}
         }
         connected
-    }
-
-    /// DIV-1: this error fails the job.
-    fn diverged(&mut self, diverged: Diverged) -> TrainerError {
-        let cause = Cause::Kind(FailureKind::Diverged(diverged.steps));
-        let why = diverged.message(
-            ". A restart resumes from the last healthy checkpoint: lower optimizer.lr with \
-             --job.reconfigure, or raise training.max_rollbacks to skip those batches",
-        );
-        self.fail(cause, why)
     }
 
     /// Reports progress, and says whether the generation is over.
@@ -423,6 +372,10 @@ impl Trainer for EngineTrainer {
         )
     }
 
+    fn kernel_check(&self) -> Option<KernelCheck> {
+        self.kernel_check.clone()
+    }
+
     fn gpu_for_probe(&mut self) -> Option<Gpu> {
         gpu_without_cache(self.device)
     }
@@ -470,6 +423,7 @@ impl Trainer for EngineTrainer {
         let RankPlan { host, mut run, round, spare, layout } =
             self.config.rank_plan(step, ranks, self.rank).map_err(fatal)?;
         self.layout = Some(layout);
+        let nccl_deadline = Instant::now() + self.config.init_timeout();
         let (peers, is_auto) = (self.peers.clone(), self.config.recomputes_automatically());
         self.call(|engine| {
             engine.locate(mesh, &host, deadline)?;
@@ -484,7 +438,7 @@ impl Trainer for EngineTrainer {
                 recompute_activations(engine, recomputes);
             }
             if all.iter().any(|(.., spare)| *spare == 0) {
-                all_reduce_in_one_hop(engine);
+                all_reduce_in_one_hop(engine, mesh, nccl_deadline)?;
             }
             engine.group_micro_batches(mesh, run.clone(), round, deadline)?;
             engine.introduce_with(mesh, &host, &peers, deadline)?;

@@ -12,6 +12,7 @@ use std::{collections::BTreeMap, ops::Range, time::Instant};
 
 use layouts::{mesh::Mesh, peers};
 use transport::collective::Communicator;
+use transport::collective::unstable::FirstTransfer;
 
 use crate::policy::Context;
 use crate::{
@@ -150,6 +151,7 @@ impl<B: Buffer> Plan<B> {
         let splits = consecutive_ranges(counts.into_iter());
         let sent = B::empty(comm.size(), kind, device)?.zeroed()?;
         let mut received = B::empty(comm.size(), kind, device)?;
+        let _timer = FirstTransfer::begin();
         comm.all_to_all(sent.view()?, &splits, received.view_mut()?, &splits, deadline)?;
         Ok(comm.synchronize(deadline)?)
     }

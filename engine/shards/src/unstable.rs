@@ -3,11 +3,13 @@
 pub use crate::{
     balance::limit_rebalancing,
     buffer::widen,
+    contact::Contact,
     layout::{
         build::expert_parallel_layout,
         lanes::{dense_lane, part_of},
     },
     out_of_memory::{OutOfMemory, is_device_full},
+    self_check::check_kernels,
     threads::for_each,
 };
 

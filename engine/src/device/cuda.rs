@@ -8,25 +8,49 @@ use std::{
 use tch::{Kind, Tensor};
 use transport::collective::{self, DeviceAllocator, DeviceBlock, Gpu, GpuProperties};
 
-use super::{Flat, fused::Kernels};
-use crate::model::Error;
+use super::{Flat, fused::Kernels, fused_check, self_check};
+use crate::{ffi, model::Error};
 
 /// An open GPU.
 pub(crate) struct Context {
     pub(crate) gpu: Arc<Gpu>,
     pub(crate) properties: GpuProperties,
     pub(crate) kernels: Arc<shards::Kernels>,
-    fused: Kernels,
+    /// `None` if they are turned off, or have failed their check.
+    fused: Option<Kernels>,
+    /// The warning about that failure.
+    fused_warning: Option<String>,
 }
 
 /// The context of GPU `index`, opened on first use.
 pub(crate) fn context(index: usize) -> Result<Arc<Context>, Error> {
+    open_once(index, /* wants_fused */ true)
+}
+
+/// Opens GPU `index` and checks its kernels. Call it before anything else uses that GPU.
+///
+/// Returns a warning if the fused kernels are wanted, but libtorch's operators replace them. If it
+/// `checks_required` kernels, which have no fallback, it fails for a wrong one.
+pub fn check_kernels(
+    index: usize,
+    wants_fused: bool,
+    checks_required: bool,
+) -> Result<Option<String>, Error> {
+    crate::Device::Gpu(index).select(collective::Reduction::Ordered)?;
+    let context = open_once(index, wants_fused)?;
+    if checks_required {
+        shards::unstable::check_kernels::<Flat>(tch::Device::Cuda(index))?;
+    }
+    Ok(context.fused_warning.clone())
+}
+
+fn open_once(index: usize, wants_fused: bool) -> Result<Arc<Context>, Error> {
     static OPEN: Mutex<BTreeMap<usize, Arc<Context>>> = Mutex::new(BTreeMap::new());
     let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(context) = open.get(&index) {
         return Ok(Arc::clone(context));
     }
-    let context = Arc::new(Context::open(index)?);
+    let context = Arc::new(Context::open(index, wants_fused)?);
     open.insert(index, Arc::clone(&context));
     Ok(context)
 }
@@ -43,27 +67,58 @@ pub(crate) fn attention_kind(query: &Tensor) -> Result<tch::Kind, Error> {
     Ok(if widens { tch::Kind::Float } else { query.kind() })
 }
 
-/// The fused kernels for `x`, if it is on a GPU and `suits` them.
+/// The fused kernels for `x`, if it `suits` them and is on a GPU that uses them.
 pub(crate) fn fused(
     x: &Tensor,
     suits: impl FnOnce(&Tensor) -> bool,
 ) -> Result<Option<Kernels>, Error> {
     match x.device() {
-        tch::Device::Cuda(index) if suits(x) => Ok(Some(context(index)?.fused.clone())),
+        tch::Device::Cuda(index) if suits(x) => Ok(context(index)?.fused.clone()),
         _ => Ok(None),
     }
 }
 
 impl Context {
-    fn open(index: usize) -> Result<Self, Error> {
+    fn open(index: usize, wants_fused: bool) -> Result<Self, Error> {
         let allocator = Arc::new(TorchAllocator(tch::Device::Cuda(index)));
         // SAFETY: libtorch allocates and frees on this GPU in default-stream order.
         let gpu =
             Arc::new(unsafe { Gpu::open(index as u32).map_err(local)?.with_allocator(allocator) });
         let kernels = Arc::new(shards::Kernels::load(Arc::clone(&gpu))?);
         let properties = gpu.properties().map_err(local)?;
-        let fused = Kernels::load(&gpu).map_err(local)?;
-        Ok(Self { gpu, properties, kernels, fused })
+        let mut context = Self { gpu, properties, kernels, fused: None, fused_warning: None };
+        if wants_fused {
+            context.load_fused(index)?;
+        }
+        Ok(context)
+    }
+
+    fn load_fused(&mut self, index: usize) -> Result<(), Error> {
+        let checked = Kernels::load(&self.gpu).map_err(local).and_then(|kernels| {
+            fused_check::check(&kernels, tch::Device::Cuda(index)).map(|()| kernels)
+        });
+        let problem = match checked {
+            Ok(kernels) => {
+                self.fused = Some(kernels);
+                return Ok(());
+            }
+            Err(Error::Torch(text)) => text,
+            Err(error) => return Err(error),
+        };
+        // A shortage may pass, and says nothing about the kernels.
+        if shards::unstable::OutOfMemory::classify(&problem).is_some() {
+            return Err(Error::Torch(problem));
+        }
+        // After an illegal address, libtorch's operators would fail too.
+        if ffi::cuda::synchronize(index).is_err() {
+            return Err(Error::Torch(format!(
+                "the GPU failed during the check of the fused kernels ({problem}): if it is \
+                 healthy, set elastic.fused_kernels = false on all nodes"
+            )));
+        }
+        let fallback = "libtorch's slower operators";
+        self.fused_warning = Some(self_check::warn("a fused kernel", &problem, fallback));
+        Ok(())
     }
 }
 

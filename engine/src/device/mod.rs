@@ -8,9 +8,11 @@ pub(crate) mod canary;
 pub(crate) mod cuda;
 mod flat;
 pub(crate) mod fused;
+mod fused_check;
 pub(crate) mod peak_flops;
 pub(crate) mod self_check;
 pub(crate) mod threads;
+pub(crate) mod unfused;
 
 use std::time::Instant;
 

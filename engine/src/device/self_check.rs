@@ -19,8 +19,16 @@ pub(crate) fn passes(
         Ok(count) => format!("wrong values: {count}"),
         Err(error) => error.to_string(),
     };
-    tracing::warn!("{faster} failed its check on this GPU ({problem}); using {fallback} instead");
+    warn(faster, &problem, fallback);
     false
+}
+
+/// Logs that a check has failed, and returns the line.
+pub(super) fn warn(faster: &str, problem: &str, fallback: &str) -> String {
+    let line =
+        format!("{faster} failed its check on this GPU ({problem}); using {fallback} instead");
+    tracing::warn!("{line}");
+    line
 }
 
 fn count(differences: &[Tensor]) -> Result<i64, Error> {

@@ -5,7 +5,7 @@ use tch::{Device, Kind, Reduction, Tensor};
 
 use super::{Error, IGNORED, Pairs};
 use crate::{
-    device::{cuda, fused},
+    device::{cuda, fused, unfused},
     ffi::{
         kernels::{self, Heads},
         link, values, values_mut,
@@ -78,6 +78,14 @@ pub(super) fn gated(
         let peaks = peaks.map(Tensor::shallow_clone);
         link(&out, &[gate, value], move |gradient| {
             Ok(kernels.swiglu_backward(&a, &b, gradient, peaks.as_ref())?.into())
+        })?;
+        return Ok(out);
+    }
+    if fused::suits(gate) {
+        let [a, b] = keep([gate, value])?;
+        let out = unfused::swiglu(&a, &b)?;
+        link(&out, &[gate, value], move |gradient| {
+            Ok(unfused::swiglu_backward(&a, &b, gradient)?.into())
         })?;
         return Ok(out);
     }

@@ -7,7 +7,10 @@ use tch::{Kind, Tensor};
 
 use super::{Error, Unit, batch::upload, matmul::Matmul, weights::Weight};
 use crate::{
-    device::fused::{self, Kernels},
+    device::{
+        cuda,
+        fused::{self, Kernels},
+    },
     ffi::link,
     quantize::float8::{self, Peaks},
 };
@@ -54,7 +57,8 @@ impl Unit<'_> {
     }
 
     /// Allocates the tensor in which SwiGLU's kernels record largest magnitudes, and registers it
-    /// for the gate, value and output `modules`. `None` unless they use tensorwise float8 on a GPU.
+    /// for the gate, value and output `modules`. `None` unless they use tensorwise float8, and
+    /// those kernels run.
     pub(super) fn swiglu_peaks(
         &self,
         modules: [&str; 3],
@@ -63,7 +67,7 @@ impl Unit<'_> {
         let recipe = self.extensions.float8.as_ref().map(|float8| float8.recipe);
         if recipe != Some(Float8Recipe::Tensorwise)
             || x.kind() != Kind::BFloat16
-            || !fused::suits(x)
+            || cuda::fused(x, fused::suits)?.is_none()
         {
             return Ok(None);
         }

@@ -8,6 +8,7 @@ use crate::{
     device::{
         cuda,
         fused::{self, Kernels},
+        unfused,
     },
     ffi::link,
     parallel::context::UNSEEN,
@@ -27,7 +28,8 @@ pub(crate) fn sum(
     peers: &Peers,
 ) -> Result<Tensor, Error> {
     let (logits, targets) = (logits.f_flatten(0, 1)?, targets.f_flatten(0, 1)?);
-    if let Some(kernels) = cuda::fused(&logits, fused::suits)? {
+    if fused::suits(&logits) {
+        let kernels = cuda::fused(&logits, fused::suits)?;
         if peers.whole_logits && peers.tensor.size() > 1 {
             let whole = peers.tensor.collect(&logits, 1)?;
             return fused_cross_entropy(
@@ -79,17 +81,20 @@ fn z_factor(logsumexp: &Tensor, z_loss: f64) -> Result<Tensor, Error> {
     Ok(logsumexp.f_mul_scalar(2.0 * z_loss)?.f_add_scalar(1.0)?)
 }
 
-/// The loss of a GPU's 16-bit logits, which are never widened in memory. Each rank of `group` has
+/// The loss of a GPU's 16-bit logits, which are never widened as a whole. Each rank of `group` has
 /// its part of the vocabulary.
 fn fused_cross_entropy(
-    kernels: Kernels,
+    kernels: Option<Kernels>,
     logits: &Tensor,
     targets: Tensor,
     (divisor, z_loss): (f64, f64),
     group: &Group,
 ) -> Result<Tensor, Error> {
     let (kept, first) = (logits.f_detach()?, group.rank() * logits.size()[1] as usize);
-    let [mut logsumexp, mut picked] = kernels.logsumexp(&kept, &targets, first)?;
+    let [mut logsumexp, mut picked] = match &kernels {
+        Some(kernels) => kernels.logsumexp(&kept, &targets, first)?,
+        None => unfused::logsumexp(&kept, &targets, first)?,
+    };
     if group.size() > 1 {
         let largest = group.reduce(Reduce::Max, &logsumexp)?;
         let own = Tensor::f_stack(&[logsumexp.f_sub(&largest)?.f_exp()?, picked], 0)?;
@@ -105,7 +110,12 @@ fn fused_cross_entropy(
     }
     link(&loss, &[logits], move |upstream| {
         let factor = upstream.f_div_scalar(divisor)?;
-        Ok(vec![kernels.cross_entropy_backward(&kept, &targets, first, &logsumexp, &factor)?])
+        Ok(vec![match &kernels {
+            Some(kernels) => {
+                kernels.cross_entropy_backward(&kept, &targets, first, &logsumexp, &factor)?
+            }
+            None => unfused::cross_entropy_backward(&kept, &targets, first, &logsumexp, &factor)?,
+        }])
     })?;
     Ok(loss)
 }

@@ -8,14 +8,13 @@ use layouts::{
     Sharding,
     mesh::{Mesh, Place},
     pipeline::{Schedule, Timeline},
-    scatter::{self, Teams, Transfer, Wave},
+    scatter::{self, Teams, Wave},
     shares::Shares,
     stragglers::Workload,
     unstable::all_reduce_groups,
 };
-use shards::unstable::all_reduce::Routes;
-use tch::Kind;
-use transport::collective::{self, Communicator, Overlapped, Partition, Reduce, Reduction, groups};
+use shards::unstable::{Contact, all_reduce::Routes};
+use transport::collective::{self, Communicator, Overlapped, Partition, Reduction, groups};
 
 use crate::{
     Device, Error,
@@ -23,7 +22,7 @@ use crate::{
     device::Flat,
     model::{Group, Peers},
     parallel::{
-        fsdp::{Round, RoundLimit, slots},
+        fsdp::{Round, RoundLimit},
         sharding::Placement,
         tied_weights::Ties,
     },
@@ -80,6 +79,9 @@ pub(crate) struct ParallelContext {
     /// Made by the first collective of the generation.
     groups: Option<Groups>,
 }
+
+/// The communicator of each group that is [`wanted`].
+type Split = [Option<Box<dyn Communicator>>; 9];
 
 /// The process groups. One that is `None` has the ranks of `data`, or else of the world.
 struct Groups {
@@ -178,11 +180,24 @@ impl ParallelContext {
         self.deal();
     }
 
-    /// Makes the all-reduce treat all ranks as those of one node.
-    pub(crate) fn flatten_replicas(&mut self) {
+    /// Makes the all-reduce treat all ranks as those of one node, and contacts its further peers.
+    pub(crate) fn flatten_replicas(
+        &mut self,
+        world: &mut dyn Communicator,
+        (device, reduction): (Device, Reduction),
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let had_hops = self.replicas.hops() > 1;
         let groups = all_reduce_groups(self.mesh, self.sharding);
-        self.replicas = Teams::new(groups, self.rank as u32, |_| ());
+        let teams = Teams::new(groups, self.rank as u32, |_| ());
+        self.replicas = teams.clone();
         self.deal();
+        if had_hops && reduction == Reduction::Ordered && world.is_stream_ordered() {
+            let mut contact = Contact::<Flat>::new(world.size(), device.torch(), deadline)?;
+            contact.all_reduce(self.connect(world, deadline)?.all_reduce(), &teams)?;
+            contact.finish(world)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn set_limit(&mut self, limit: RoundLimit) {
@@ -263,14 +278,12 @@ impl ParallelContext {
         deadline: Instant,
     ) -> Result<Comms<'a>, collective::Error> {
         if self.groups.is_none() {
-            self.groups = Some(self.split(world, None, deadline)?);
+            self.groups = Some(self.groups_of(self.split(world, deadline)?, deadline)?);
         }
         Ok(Comms { parallel: self, world, deadline })
     }
 
-    /// [`Self::connect`], and makes first contact with the peers that a step needs. NCCL allocates
-    /// a peer's buffers only then, gigabytes for an all-to-all within a node. In a step that would
-    /// be at the peak of memory, and NCCL cannot make libtorch release its cache.
+    /// [`Self::connect`], and makes first [`Contact`] with the peers that a step needs.
     pub(crate) fn connect_peers(
         &mut self,
         world: &mut dyn Communicator,
@@ -278,23 +291,58 @@ impl ParallelContext {
         deadline: Instant,
     ) -> Result<(), Error> {
         if self.groups.is_none() {
-            let zeros = || Flat::empty(world.size(), Kind::Float, device.torch())?.filled(0.0);
-            let teams = self.teams.clone().filter(|_| reduction == Reduction::Ordered);
-            let contact = match world.is_stream_ordered() {
-                true => Some(Contact { sent: zeros()?, received: zeros()?, teams, deadline }),
-                false => None,
-            };
-            self.groups = Some(self.split(world, contact, deadline)?);
+            let mut comms = self.split(world, deadline)?;
+            if world.is_stream_ordered() {
+                let mut contact = Contact::new(world.size(), device.torch(), deadline)?;
+                self.contact(&mut contact, &mut comms, world, reduction)?;
+                contact.finish(world)?;
+            }
+            self.groups = Some(self.groups_of(comms, deadline)?);
         }
         Ok(())
+    }
+
+    fn contact(
+        &self,
+        contact: &mut Contact<Flat>,
+        comms: &mut Split,
+        world: &mut dyn Communicator,
+        reduction: Reduction,
+    ) -> shards::Result<()> {
+        let [data, reduce_scatter, all_reduce, pipeline, context, tensor, dense, inner, outer] =
+            comms;
+        let data = data.as_mut().map_or(world, |data| data.as_mut());
+        if self.mesh.cuts() > 1 {
+            contact.all_gather(data)?;
+        }
+        if let Some(teams) = &self.teams {
+            let comm = reduce_scatter.as_mut().map_or(&mut *data, |own| own.as_mut());
+            match reduction {
+                Reduction::Ordered => contact.reduce_scatter(comm, teams)?,
+                Reduction::Fast => contact.sum(comm)?,
+            }
+        }
+        if self.routes.is_some() {
+            let comm = all_reduce.as_mut().map_or(data, |own| own.as_mut());
+            match reduction {
+                Reduction::Ordered => contact.all_reduce(comm, &self.replicas)?,
+                Reduction::Fast => contact.sum(comm)?,
+            }
+        }
+        for comm in [context, tensor, inner, outer].into_iter().flatten() {
+            contact.sum(comm.as_mut())?;
+        }
+        if let Some(pipeline) = pipeline {
+            contact.neighbors(pipeline.as_mut(), self.chunks.len() > 1)?;
+        }
+        dense.iter_mut().try_for_each(|dense| contact.neighbors(dense.as_mut(), true))
     }
 
     fn split(
         &self,
         world: &mut dyn Communicator,
-        contact: Option<Contact>,
         deadline: Instant,
-    ) -> Result<Groups, collective::Error> {
+    ) -> Result<Split, collective::Error> {
         let wanted =
             wanted(self.mesh, self.strided, self.overlaps, self.shards_dense, self.batches);
         let partitions: Vec<_> = wanted.iter().flatten().cloned().collect();
@@ -303,26 +351,10 @@ impl ParallelContext {
             false => world.split(&partitions, deadline)?,
         };
         let mut made = made.into_iter();
-        let mut comms = wanted.map(|partition| partition.and_then(|_| made.next()));
-        if let Some(mut contact) = contact {
-            let [data, reduce_scatter, all_reduce, pipeline, context, tensor, dense, inner, outer] =
-                &mut comms;
-            let data = data.as_mut().map_or(&mut *world, |data| data.as_mut());
-            if self.mesh.cuts() > 1 {
-                contact.weights(data)?;
-            }
-            contact.gradients(reduce_scatter.as_mut().map_or(data, |own| own.as_mut()))?;
-            for comm in [all_reduce, context, tensor, inner, outer].into_iter().flatten() {
-                contact.reducers(comm.as_mut())?;
-            }
-            if let Some(pipeline) = pipeline {
-                contact.neighbors(pipeline.as_mut(), self.chunks.len() > 1)?;
-            }
-            if let Some(dense) = dense {
-                contact.neighbors(dense.as_mut(), true)?;
-            }
-            world.synchronize(deadline)?;
-        }
+        Ok(wanted.map(|partition| partition.and_then(|_| made.next())))
+    }
+
+    fn groups_of(&self, comms: Split, deadline: Instant) -> Result<Groups, collective::Error> {
         let [data, reduce_scatter, all_reduce, pipeline, context, tensor, dense, inner, outer] =
             comms;
         let [context, tensor, inner, outer] =
@@ -449,63 +481,6 @@ impl Comms<'_> {
             Some(group) => group.as_mut(),
             None => self.world,
         }
-    }
-}
-
-/// Small transfers that make NCCL connect peers. The buffers have an element for each rank.
-struct Contact {
-    sent: Flat,
-    received: Flat,
-    /// Of FSDP's ordered reduce-scatter.
-    teams: Option<Teams>,
-    deadline: Instant,
-}
-
-impl Contact {
-    /// An all-gather uses a ring, and evens out unequal shards between neighbors.
-    fn weights(&mut self, comm: &mut dyn Communicator) -> Result<(), collective::Error> {
-        let one_each = slots((0..comm.size()).map(|_| 1));
-        comm.all_gather(self.received.view_mut()?, &one_each, self.deadline)?;
-        self.neighbors(comm, false)
-    }
-
-    /// FSDP's ordered reduce-scatter reaches only the peers of its hops.
-    fn gradients(&mut self, comm: &mut dyn Communicator) -> Result<(), collective::Error> {
-        let Some(teams) = &self.teams else { return self.reducers(comm) };
-        let ranks = comm.size() as u32;
-        let one_each = |peers: &[Transfer]| {
-            slots((0..ranks).map(|rank| peers.iter().filter(|of| of.peer == rank).count()))
-        };
-        teams.full_route().hops.iter().try_for_each(|hop| {
-            let (sent, received) = (self.sent.view()?, self.received.view_mut()?);
-            let (sends, receives) = (one_each(&hop.sends), one_each(&hop.receives));
-            comm.all_to_all(sent, &sends, received, &receives, self.deadline)
-        })
-    }
-
-    /// An ordered sum reaches every peer. NCCL's own evens out unequal shards between neighbors.
-    fn reducers(&mut self, comm: &mut dyn Communicator) -> Result<(), collective::Error> {
-        if comm.size() == 1 {
-            return Ok(());
-        }
-        comm.all_reduce(Reduce::Sum, self.sent.view_mut()?, self.deadline)?;
-        self.neighbors(comm, false)
-    }
-
-    /// Reaches the next and the previous rank, in a ring if it `wraps`.
-    fn neighbors(
-        &mut self,
-        comm: &mut dyn Communicator,
-        wraps: bool,
-    ) -> Result<(), collective::Error> {
-        let (rank, size) = (comm.rank(), comm.size());
-        let next = (wraps || rank + 1 < size).then_some((rank + 1) % size);
-        let previous = (wraps || rank > 0).then_some((rank + size - 1) % size);
-        for (to, from) in [(next, previous), (previous, next)] {
-            let (sent, received) = (self.sent.view()?, self.received.view_mut()?);
-            comm.send_receive(to.zip(Some(sent)), from.zip(Some(received)), self.deadline)?;
-        }
-        Ok(())
     }
 }
 

@@ -1,7 +1,8 @@
 //! Linear layers in float8 (arXiv 2209.05433), scaled dynamically as torchao does.
 //!
 //! A scale covers all tensor-parallel shards of its operand, and nothing of other micro-batches.
-//! `cuda::fused(x, suits)` returns our fused kernels if `x` is on a GPU and `suits(x)` holds.
+//! `cuda::fused(x, suits)` returns our fused kernels if `x` is on a GPU that uses them, and
+//! `suits(x)` holds.
 
 use std::{
     mem::take,
@@ -203,7 +204,7 @@ impl Linear {
         }
         let mut factor = scale(&amax, kind)?;
         if power_of_two {
-            factor = factor.f_log2()?.f_floor()?.f_exp2()?;
+            factor = self::power_of_two(&factor)?;
         }
         Ok(Scale { inverse: factor.f_reciprocal()?, factor })
     }
@@ -263,12 +264,17 @@ pub(crate) fn scale(amax: &Tensor, kind: Kind) -> Result<Tensor, Error> {
     Ok(amax.f_reciprocal()?.f_mul_scalar(largest(kind))?.f_to_kind(Kind::Float)?)
 }
 
+/// Rounds a scale down to a power of two.
+pub(crate) fn power_of_two(scale: &Tensor) -> Result<Tensor, Error> {
+    Ok(scale.f_log2()?.f_floor()?.f_exp2()?)
+}
+
 /// Scales and saturates: a plain cast turns what is too large into NaN.
 pub(crate) fn quantize(values: &Tensor, scale: &Tensor, kind: Kind) -> Result<Tensor, Error> {
     let mut scaled = values.f_to_kind(Kind::Float)?.f_mul(scale)?;
     Ok(scaled.f_clamp_(-largest(kind), largest(kind))?.f_to_kind(kind)?)
 }
 
-fn largest(kind: Kind) -> f64 {
+pub(crate) fn largest(kind: Kind) -> f64 {
     if kind == E5M2 { 57_344.0 } else { 448.0 }
 }

@@ -9,9 +9,8 @@ use layouts::model::BaseFormat;
 use tch::{Device, Kind, Tensor};
 
 use crate::{
-    device::{Flat, cuda, fused::Kernels, self_check},
+    device::{Flat, cuda, fused::Kernels},
     model::Error,
-    random::Stream,
 };
 
 const BLOCK: i64 = 64;
@@ -52,7 +51,7 @@ pub(crate) struct Nf4 {
 pub(crate) struct Decoder {
     /// 512 floats with the two values of each byte, then 256 with each byte's value as a scale.
     tables: Tensor,
-    /// Set on a GPU whose fused kernel has matched the bits of libtorch's operators.
+    /// Set on a GPU that uses the fused kernels. libtorch's operators give the same bits.
     kernels: Option<Kernels>,
 }
 
@@ -74,62 +73,35 @@ impl Clone for Decoder {
 }
 
 impl Decoder {
-    /// The decoder of `device`. The first call uploads its tables, and checks the fused kernel.
+    /// The decoder of `device`. The first call uploads its tables.
     pub(crate) fn of(device: Device) -> Result<Self, Error> {
         static ALL: Mutex<Vec<Decoder>> = Mutex::new(Vec::new());
+        if let Device::Cuda(index) = device {
+            // Opening a GPU checks its kernel against the CPU's decoder, which takes the lock.
+            cuda::context(index)?;
+        }
         let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(decoder) = all.iter().find(|decoder| decoder.tables.device() == device) {
             return Ok(decoder.clone());
         }
-        let pairs: Vec<f32> =
-            (0..256).flat_map(|byte| [VALUES[byte >> 4], VALUES[byte & 15]]).collect();
-        let tables = Tensor::f_cat(&[Tensor::f_from_slice(&pairs)?, scale_values()?], 0)?;
-        let tables = Flat::of(&tables)?.to_device(device)?.tensor().shallow_clone();
-        let mut decoder = Self { kernels: cuda::fused(&tables, |_| true)?, tables };
-        // Both paths have the same bits, so a rank can fall back by itself.
-        if decoder.kernels.is_some()
-            && !self_check::passes("the NF4 kernel", "slower operators", decoder.differences())
-        {
-            decoder.kernels = None;
-        }
+        let tables = Flat::of(&tables()?)?.to_device(device)?.tensor().shallow_clone();
+        let decoder = Self { kernels: cuda::fused(&tables, |_| true)?, tables };
         all.push(decoder.clone());
         Ok(decoder)
     }
+}
 
-    /// Marks the bytes in which the fused kernel's results differ from those of the operators.
-    fn differences(&self) -> Result<Vec<Tensor>, Error> {
-        // More than one record, and a last vector that is not full.
-        let length = GROUP * BLOCK + 3 * BLOCK + 5;
-        let mut values = Flat::empty(length as usize, Kind::Float, Device::Cpu)?;
-        Stream::generate(0).fill_normal(0, 0.0, 0.02, values.values_mut());
-        let mean = scales(values.tensor())?.f_mean(Kind::Float)?;
-        let mut differences = Vec::new();
-        for (format, mean) in [(BaseFormat::Nf4, None), (BaseFormat::Nf4Double, Some(&mean))] {
-            let words = quantize(values.tensor(), mean)?.f_view_dtype(Kind::Float)?;
-            let words = Flat::of(&words)?.to_device(self.tables.device())?;
-            let matrix = Nf4::with_decoder(words.tensor(), format, vec![length], self.clone())?;
-            for kind in [Kind::Float, Kind::BFloat16, Kind::Half] {
-                let fused = matrix.dequantize(kind)?.f_view_dtype(Kind::Uint8)?;
-                let plain = matrix.dequantize_unfused(kind)?.f_view_dtype(Kind::Uint8)?;
-                differences.push(fused.f_ne_tensor(&plain)?);
-            }
-        }
-        Ok(differences)
-    }
+/// See [`Decoder::tables`].
+pub(crate) fn tables() -> Result<Tensor, Error> {
+    let pairs: Vec<f32> =
+        (0..256).flat_map(|byte| [VALUES[byte >> 4], VALUES[byte & 15]]).collect();
+    Ok(Tensor::f_cat(&[Tensor::f_from_slice(&pairs)?, scale_values()?], 0)?)
 }
 
 impl Nf4 {
     /// Views `words`, a float32 tensor whose bytes are the records.
     pub(crate) fn new(words: &Tensor, format: BaseFormat, shape: Vec<i64>) -> Result<Self, Error> {
-        Self::with_decoder(words, format, shape, Decoder::of(words.device())?)
-    }
-
-    fn with_decoder(
-        words: &Tensor,
-        format: BaseFormat,
-        shape: Vec<i64>,
-        decoder: Decoder,
-    ) -> Result<Self, Error> {
+        let decoder = Decoder::of(words.device())?;
         let (_, record_bytes) = format.record(0); // Only plain records depend on the element size.
         let records = words.f_view_dtype(Kind::Uint8)?.f_view([-1, record_bytes as i64])?;
         Ok(Self { records, format, shape, decoder })

@@ -85,8 +85,9 @@ pub mod unstable {
     pub use super::{
         host::peer_watch::PeerWatch,
         nccl::{
-            GpuFault, NCCL_START_ADVICE, Pair, driver_error, driver_version, is_remote_error,
-            nccl_defaults, nccl_interface,
+            FirstTransfer, GpuFault, Pair, SetupTimes, driver_error, driver_version,
+            is_remote_error, nccl_defaults, nccl_interface, nccl_start_advice,
+            wrong_reduction_kernel,
         },
     };
 }

@@ -134,6 +134,11 @@ impl Context {
         self.emit(Effect::Notice(Notice::Warning(line.into())));
     }
 
+    /// Records something in this node's events that is not in the replicated log.
+    pub(super) fn observe(&mut self, kind: &'static str, what: &impl serde::Serialize) {
+        self.emit(Effect::Record(super::io::Record::Observed(kind, serde_json::json!(what))));
+    }
+
     /// Warns of a failure that is retried. The same line is printed at most once a minute.
     pub(super) fn warn_rarely(&mut self, line: String) {
         let now = self.now();

@@ -173,7 +173,8 @@ pub enum Record {
     Step(u32, Progress),
     /// A collective has failed.
     Broke(Broken),
-    Probed(job::unstable::links::Probe),
+    /// The kind and the fields of something that only this node has seen.
+    Observed(&'static str, serde_json::Value),
     /// How many tensor connections a worker has rejected, by reason.
     Rejected([(&'static str, u64); 4]),
     /// Samples the stacks of a waiting rank into memory, without harming the rank.

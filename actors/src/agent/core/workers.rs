@@ -15,6 +15,7 @@ mod watchdog;
 
 use std::{collections::BTreeMap, time::Duration};
 
+use job::unstable::{gpus::NCCL_SLOW, links::is_one_machine};
 use job::{
     Generation, Step, WorkerId,
     activity::{Activity, Phase},
@@ -29,7 +30,7 @@ use job::{
         supervised::{catch_up, prune_lost},
     },
 };
-use transport::collective::unstable::NCCL_START_ADVICE;
+use transport::collective::unstable::nccl_start_advice;
 
 use super::{
     Context,
@@ -447,10 +448,13 @@ impl Worker {
                 cx.timeouts.long_phase().as_secs()
             )),
             Verdict::SlowToConnect if cx.settings.uses_gpus => {
-                let seconds = cx.timeouts.step.as_secs();
-                cx.warn_rarely(format!(
-                    "NCCL has not connected the ranks after {seconds} s; {NCCL_START_ADVICE}"
-                ));
+                let line = format!(
+                    "NCCL has not connected the ranks after {} s; {}",
+                    watchdog::connect_patience(&cx.timeouts).as_secs(),
+                    nccl_start_advice(cx.job.plan.as_ref().is_some_and(is_one_machine))
+                );
+                cx.observe(NCCL_SLOW, &serde_json::json!({ "warning": line }));
+                cx.warn_rarely(line);
             }
             Verdict::Stalled(generation) => cx.send_to_leader(AgentMessage::Stalled(generation)),
             Verdict::Hung(limit) if self.cause.is_none() => {

@@ -7,9 +7,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use job::{
     codec,
     failure::FailureKind,
-    unstable::{
-        Deadline, Event, FromWorker, JobSettings, JobState, PlanCause, ReplicatedJob, links::PROBED,
-    },
+    unstable::{Deadline, Event, FromWorker, JobSettings, JobState, PlanCause, ReplicatedJob},
 };
 use job_types::place;
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
@@ -186,8 +184,16 @@ impl EraState {
         entered: Entered,
         notices: mpsc::Sender<Notice>,
     ) -> Result<(Self, Sources), Error> {
-        let Entered { member, endpoint, checkpoints, seeds, voters, may_resume, validation_work } =
-            entered;
+        let Entered {
+            member,
+            endpoint,
+            checkpoints,
+            seeds,
+            voters,
+            may_resume,
+            validation_work,
+            unused_gpus,
+        } = entered;
         let Member { store, group, applied, gate, contact } = member;
         let Endpoint { control, events, address } = endpoint;
         let node_folder = options.node_folder();
@@ -217,6 +223,7 @@ impl EraState {
         core.set_failure_domain(config["elastic"]["failure_domain"].as_str().map(Into::into));
         core.set_may_resume(may_resume);
         core.expect_validation(validation_work);
+        core.set_unused_gpus(unused_gpus);
 
         let sources = Sources {
             links: events,
@@ -459,7 +466,7 @@ impl EraState {
                 self.recorder.step_in(self.core.job().era, rank, &progress, applied)
             }
             Effect::Record(Record::Broke(broken)) => self.recorder.broke(&broken),
-            Effect::Record(Record::Probed(probe)) => self.recorder.observed(PROBED, &probe),
+            Effect::Record(Record::Observed(kind, what)) => self.recorder.observed(kind, &what),
             Effect::Record(Record::Rejected(counts)) => {
                 self.recorder.turned_away("tensors", &counts)
             }

@@ -12,11 +12,11 @@ mod uploads;
 
 use std::{
     collections::BTreeSet,
-    net::IpAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
 
+use job::unstable::links::is_one_machine;
 use job::{
     NodeId,
     plan::Plan,
@@ -30,7 +30,7 @@ use job::{
 use serde::{Deserialize, Serialize};
 use transport::collective::{
     Communicator, Error, Topology,
-    unstable::{NCCL_START_ADVICE, is_remote_error},
+    unstable::{is_remote_error, nccl_start_advice},
 };
 
 use super::{Start, Trainer, driver::Driver};
@@ -135,10 +135,7 @@ impl Links {
 
     /// `None` if all nodes are on one machine, where a probe would only measure the CPUs' load.
     fn rate_timer(&mut self) -> Option<&mut RateTimer> {
-        let members = &self.plan.as_ref()?.members;
-        let first = members.first()?.address.ip();
-        let is_remote = |ip: IpAddr| ip != first && !ip.is_loopback();
-        let has_network = members.iter().any(|member| is_remote(member.address.ip()));
+        let has_network = !is_one_machine(self.plan.as_ref()?);
         self.rate_timer.as_mut().filter(|_| has_network || self.mode == Mode::Always)
     }
 
@@ -151,7 +148,7 @@ impl Links {
             Error::Aborted { reason } => why.clone_from(reason),
             // Only the start of a backend has a deadline.
             Error::Deadline { waiting_for, .. } if waiting_for.is_empty() => {
-                why = format!("{why}; {NCCL_START_ADVICE}");
+                why = format!("{why}; {}", nccl_start_advice(is_one_machine(self.plan.as_ref()?)));
             }
             _ => {}
         }

@@ -57,6 +57,8 @@ Link link_to(int gpu) {
   int own = physical_gpu(current_gpu);
   std::string pair = std::to_string(std::min(own, gpu)) + "-" + std::to_string(std::max(own, gpu));
   Link link;
+  const char *no_p2p = getenv("NCCL_P2P_DISABLE");
+  link.is_mute = !access(path_of("mute.p2p").c_str(), F_OK) && !(no_p2p && !strcmp(no_p2p, "1"));
   for (const std::string &name : {std::to_string(own), std::to_string(gpu), pair}) {
     link.is_mute |= !access(path_of("mute." + name).c_str(), F_OK);
     FILE *file = fopen(path_of("slow." + name).c_str(), "re");

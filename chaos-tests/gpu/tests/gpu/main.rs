@@ -36,6 +36,7 @@ mod simulated {
     mod attention;
     mod dry_run;
     mod faults;
+    mod kernel_check;
     mod memory;
     mod peer_copies;
     mod planning;

@@ -45,6 +45,8 @@ counters! {
     NcclFloatSums = "nccl_float_sums",
     /// Launches from a second thread, or in another order than on the other ranks.
     NcclMisuses = "nccl_misuses",
+    /// Peers that a communicator has connected for sends.
+    NcclPeers = "nccl_peers",
     /// Communicators that are alive.
     Communicators = "communicators",
 }

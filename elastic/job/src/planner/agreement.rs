@@ -132,8 +132,9 @@ fn misfits(
             ),
             What::Arithmetic => format!(
                 "the canary step gives the digest {mine} there and {theirs} on the nodes \
-                 of this job: its CPU, GPU or libtorch is of another kind, and \
-                 elastic.reduction = \"ordered\" needs bitwise equal results on all nodes"
+                 of this job: its CPU, GPU or libtorch is of another kind, or only one side uses the \
+                 fused GPU kernels (elastic.fused_kernels), and elastic.reduction = \"ordered\" needs \
+                 bitwise equal results on all nodes"
             ),
         };
         if what == What::Arithmetic && !state.spec.exact {

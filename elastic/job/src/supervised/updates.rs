@@ -146,6 +146,8 @@ pub fn record_message(worker: &mut Supervised, message: FromWorker) -> Urgency {
         | FromWorker::ChecksLoads
         | FromWorker::ReadStall(_)
         | FromWorker::ValidationTime(_)
+        | FromWorker::KernelsChecked(_)
+        | FromWorker::NcclConnected(_)
         | FromWorker::TaskProgress { .. } => return Urgency::Routine,
     }
     Urgency::Now

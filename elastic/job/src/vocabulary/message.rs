@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{FinalChecksums, Heartbeat, SaveKey, Upload};
 use crate::unstable::{
     cost::{FirstProfile, Profile, ScriptMemory},
+    gpus::{KernelCheck, NcclTimes},
     links::{Diagnosis, Probe},
 };
 use crate::{
@@ -307,4 +308,8 @@ pub enum FromWorker {
     ValidationTime(Duration),
     /// Bytes of its running write have moved. This percentage of it has not begun.
     Unwritten(u32),
+    /// It has checked its GPU's kernels. Comes before [`Self::Ready`].
+    KernelsChecked(KernelCheck),
+    /// NCCL has connected a new mesh.
+    NcclConnected(NcclTimes),
 }

@@ -228,11 +228,11 @@ impl Shards {
         self.teams = (self.mesh.shards > 1).then(|| Teams::new(self.mesh, self.rank as u32, node));
         let place = (self.mesh, self.store.device());
         let own = (self.control.take(), self.teams.as_ref());
-        let (groups, replicas) = groups::connect(world, place, own, deadline)?;
+        let across_replicas = job::unstable::all_reduce_groups(self.mesh, Sharding::Zero3);
+        let teams = Teams::new(across_replicas, self.rank as u32, node);
+        let (groups, replicas) = groups::connect(world, place, own, &teams, deadline)?;
         self.copy_threads = cluster.copy_threads();
         self.replicas = replicas.map(|comm| {
-            let across_replicas = job::unstable::all_reduce_groups(self.mesh, Sharding::Zero3);
-            let teams = Teams::new(across_replicas, self.rank as u32, node);
             let even = Workload::even(self.mesh, Sharding::Zero3, self.workload.shares.total());
             Replicas { comm, routes: Routes::new(&teams, &even.shares), teams }
         });

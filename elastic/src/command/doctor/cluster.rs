@@ -44,6 +44,10 @@ use crate::{
 const GATHER_TIMEOUT: Duration = Duration::from_secs(120);
 const REPORTED_ENV_PREFIXES: [&str; 6] = ["NCCL_", "CUDA_", "PYTORCH_", "FI_", "OFI_", "UCX_"];
 const SECRETS: [&str; 5] = ["TOKEN", "SECRET", "PASSWORD", "CREDENTIAL", "_KEY"];
+/// Set to 1, it makes NCCL send through host memory between the GPUs of a machine.
+const NO_P2P: &str = "NCCL_P2P_DISABLE";
+/// The stage that repeats a job that has hung, with that setting.
+const WITHOUT_P2P: &str = "training-without-p2p";
 /// Keys that the test jobs set themselves, from the user's values.
 const DERIVED_KEYS: [&str; 4] =
     ["job.dump_folder", "checkpoint.folder", "elastic.min_nodes", "elastic.nproc_per_node"];
@@ -121,7 +125,7 @@ pub(super) fn run(args: &DoctorArgs) -> Result<Exit, ExitError> {
     let mut doctor = Doctor::new(args)?;
     // An interrupted run must not leave an earlier report to be taken for its own.
     let path = doctor.output("doctor-report.json");
-    let _ = fs::remove_file(&path);
+    let _ = [&path, &path.with_extension("txt")].map(fs::remove_file);
     // A watchdog: every wait has a deadline, but a call to the driver or a file system may hang.
     let limit = 4 * doctor.timeout + 6 * GATHER_TIMEOUT;
     thread::spawn(move || {
@@ -135,6 +139,8 @@ pub(super) fn run(args: &DoctorArgs) -> Result<Exit, ExitError> {
     let written =
         doctor.write_report(&path).with_context(|| format!("cannot write {}", path.display()));
     written.map_err(ExitError::failed)?;
+    let summary = path.with_extension("txt");
+    print_line(&format!("summary to paste into a bug report: {}", summary.display()));
     print_line(&format!("report to attach to a bug: {}", path.display()));
     Ok(exit(&doctor.lines))
 }
@@ -223,6 +229,8 @@ impl<'a> Doctor<'a> {
 
         let outcomes = self.train(&group, &folder, "training", None)?;
         let baseline = Verdict::new(&outcomes);
+        self.add(baseline.kernels());
+        self.add(baseline.nccl_times("at the start"));
         self.add(baseline.bandwidth().map(|found| Line::new("links", Mark::Note, found)));
         self.add(baseline.problems("training"));
         if !self.has_failed() {
@@ -231,12 +239,24 @@ impl<'a> Doctor<'a> {
         if outcomes.values().any(|outcome| !outcome.step_micros.is_empty()) {
             self.add([Line::new("speed", Mark::Note, baseline.speed(self.estimate(ranks)))]);
         }
+        let uses_p2p = |of: &Machine| of.details["environment"][NO_P2P] != "1";
+        if self.has_failed()
+            && baseline.has_hung(standalone.is_some())
+            && gpu_memory.is_some()
+            && machines.values().any(uses_p2p)
+        {
+            let outcomes = self.train(&group, &folder, WITHOUT_P2P, None)?;
+            let retry = Verdict::new(&outcomes);
+            self.add(retry.nccl_times("without P2P"));
+            self.add([without_p2p(&retry, ranks)]);
+        }
         if self.has_failed() {
             return Ok(());
         }
 
         let outcomes = self.train(&group, &folder, "recovery", Some(Fault::Kill))?;
         let killed = Verdict::new(&outcomes);
+        self.add(killed.nccl_times("with the kill"));
         self.add(killed.problems("recovery"));
         if !self.has_failed() {
             self.add([Line::new("recovery", Mark::Fail, killed.recovery())]);
@@ -268,6 +288,7 @@ impl<'a> Doctor<'a> {
             Err(error) => return vec![Line::new("freeze", Mark::Note, Err(error))],
         };
         let frozen = Verdict::new(&outcomes);
+        self.add(frozen.nccl_times("with the freeze"));
         let problems = frozen.problems("freeze");
         if problems.is_empty() {
             let found = frozen.freeze().and_then(|found| frozen.digests(baseline).map(|_| found));
@@ -321,6 +342,7 @@ impl<'a> Doctor<'a> {
     ) -> Result<BTreeMap<String, Outcome>> {
         let tests = if self.config.elastic.min_nodes > 1 { 3 } else { 2 };
         let (test, faults) = match fault {
+            None if stage == WITHOUT_P2P => (1, "again, with NCCL_P2P_DISABLE=1"),
             None => (1, "without faults"),
             Some(Fault::Kill) => (2, "through a killed worker"),
             Some(Fault::Freeze) => (3, "through a frozen node"),
@@ -359,6 +381,9 @@ impl<'a> Doctor<'a> {
         command.envs(self.token.iter().map(|token| ("ELASTIC_TOKEN", token)));
         // The planned fault must not alert anyone.
         command.env_remove("ELASTIC_WEBHOOK_URL");
+        if stage == WITHOUT_P2P {
+            command.env(NO_P2P, "1");
+        }
         let is_stopped = || group.is_stopped(stage);
         let outcome = trial::run(command, &dump, fault, self.timeout, is_stopped)
             .with_context(|| format!("cannot run a job in {}", dump.display()))
@@ -420,12 +445,23 @@ impl<'a> Doctor<'a> {
         self.lines.iter().any(|line| line.mark == Mark::Fail)
     }
 
-    /// Writes the report atomically, because nodes may share the folder.
+    /// Writes the report, and beside it the versions, the variables and the findings as text.
     fn write_report(&self, path: &Path) -> std::io::Result<()> {
         let (passed, findings) = (!self.has_failed(), &self.lines);
         let mut report = json!({ "passed": passed, "findings": findings, "stages": self.stages });
         report::redact(&mut report);
-        let text = format!("{report:#}\n");
+        let details = &report["stages"]["machines"][self.node.as_str()]["details"];
+        let details = details.as_object().into_iter().flatten();
+        let mut summary =
+            String::from_iter(details.map(|(name, value)| format!("{name}: {value}\n")));
+        let findings: Vec<Line> = Deserialize::deserialize(&report["findings"])?;
+        summary.extend(findings.iter().map(Line::text));
+        self.write(&path.with_extension("txt"), summary)?;
+        self.write(path, format!("{report:#}\n"))
+    }
+
+    /// Writes atomically, because nodes may share the folder.
+    fn write(&self, path: &Path, text: String) -> std::io::Result<()> {
         let text = self.token.as_ref().map(|token| text.replace(token, "[token]")).unwrap_or(text);
         fs::create_dir_all(&self.config.job.dump_folder)?;
         let mut file = tempfile::Builder::new()
@@ -434,6 +470,15 @@ impl<'a> Doctor<'a> {
         file.write_all(text.as_bytes())?;
         Ok(file.persist(path).map(drop)?)
     }
+}
+
+/// Whether the job that has hung trains without peer-to-peer transfers.
+fn without_p2p(verdict: &Verdict, ranks: u32) -> Line {
+    let text = match verdict.problems("training").is_empty() && verdict.training(ranks).is_ok() {
+        true => "cures it: set that on every node, or turn ACS or the IOMMU off",
+        false => "does not cure it",
+    };
+    Line::note("P2P", format!("{NO_P2P}=1 {text}"))
 }
 
 fn program() -> Result<PathBuf> {

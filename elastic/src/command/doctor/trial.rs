@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use super::{
     fault::{Fault, Frozen, kill_rank_0},
-    verdict::{failures, first_recovery, of_kind},
+    verdict::{failures, first_recovery, hopeless_wait, of_kind},
 };
 use crate::command::job::records;
 
@@ -111,6 +111,8 @@ pub(super) fn run(
             // Check this first, because nodes that have stopped look like failures.
             if is_stopped() {
                 break None;
+            } else if let Some(warning) = hopeless_wait(&events) {
+                break Some(warning.into());
             } else if is_evicted || failures(&events).len() >= MAX_FAILURES + injected {
                 break Some(format!("stopped at step {} after failures", outcome.step));
             }

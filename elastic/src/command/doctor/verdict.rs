@@ -6,10 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use common::error::describe;
-use job::failure::FailureKind;
+use job::{
+    failure::FailureKind,
+    unstable::gpus::{self, KernelCheck, NcclTimes},
+};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::{Finding, Line, compat::blamed_ranks, rendezvous::list, trial::Outcome};
+use super::{Finding, Line, Mark, compat::blamed_ranks, rendezvous::list, trial::Outcome};
 use crate::command::{bytes, counted};
 
 /// The ratio of measured to estimated step time that gets a note.
@@ -91,6 +95,38 @@ impl<'a> Verdict<'a> {
         } else {
             Err(anyhow!("{text}; slow: {}", list(slow.keys())))
         })
+    }
+
+    /// The distinct results of the workers' checks of their GPU kernels.
+    pub(super) fn kernels(&self) -> Vec<Line> {
+        let mut checks: Vec<KernelCheck> = Vec::new();
+        for check in self.records(gpus::KERNELS_CHECKED) {
+            if !checks.contains(&check) {
+                checks.push(check);
+            }
+        }
+        checks.iter().map(|check| Line::new("kernels", Mark::Note, kernel_finding(check))).collect()
+    }
+
+    /// NCCL's times for each mesh of the `job`, if it ran on GPUs.
+    pub(super) fn nccl_times(&self, job: &str) -> Option<Line> {
+        let meshes = self.records(gpus::NCCL_CONNECTED);
+        let meshes =
+            BTreeMap::from_iter(meshes.map(|it: NcclTimes| (it.generation, it.to_string())));
+        let text = Vec::from_iter(meshes.into_values()).join("; then ");
+        (!text.is_empty())
+            .then(|| Line::new("NCCL times", Mark::Note, Ok(format!("{job}, {text}"))))
+    }
+
+    /// Whether transfers did not arrive, in the job or in a probe of the GPUs of one machine.
+    pub(super) fn has_hung(&self, is_one_machine: bool) -> bool {
+        let is_local = |link: &Value| is_one_machine || link["nodes"][0] == link["nodes"][1];
+        of_kind(&self.events, gpus::NCCL_SLOW).next().is_some()
+            || failed_links(&self.events).any(is_local)
+    }
+
+    fn records<T: DeserializeOwned>(&self, kind: &'static str) -> impl Iterator<Item = T> {
+        of_kind(&self.events, kind).filter_map(|event| T::deserialize(event).ok())
     }
 
     pub(super) fn speed(&self, estimate: Result<f64>) -> Finding {
@@ -263,6 +299,29 @@ pub(super) fn first_recovery(events: &[Value]) -> Option<&Value> {
 /// Each failure of a worker, a node or a link.
 pub(super) fn failures(events: &[Value]) -> BTreeSet<String> {
     events.iter().filter_map(failure_text).collect()
+}
+
+/// The warning that NCCL is slow to connect, if a failed probe shows that waiting is in vain.
+pub(super) fn hopeless_wait(events: &[Value]) -> Option<&str> {
+    let slow = of_kind(events, gpus::NCCL_SLOW).next()?;
+    failed_links(events).next().and(slow["warning"].as_str())
+}
+
+fn failed_links(events: &[Value]) -> impl Iterator<Item = &Value> {
+    let probes = of_kind(events, job::unstable::links::PROBED);
+    probes
+        .filter_map(|probe| probe["links"].as_array())
+        .flatten()
+        .filter(|it| it["error"].is_string())
+}
+
+fn kernel_finding(KernelCheck { required, fused, warning }: &KernelCheck) -> Finding {
+    let word = |verdict: &gpus::Verdict| text(&json!(verdict)).to_owned();
+    let mut line = format!("check of optimizer, norm and reductions: {}", word(required));
+    line.extend(fused.iter().map(|verdict| format!("; fused kernels: {}", word(verdict))));
+    line.extend(warning.iter().map(|warning| format!(". The workers said: {warning}")));
+    let has_passed = [required].into_iter().chain(fused).all(|it| *it == gpus::Verdict::Passed);
+    if has_passed { Ok(line) } else { Err(anyhow!(line)) }
 }
 
 fn seconds_between(incident: &Value, from: &str, to: &str) -> f64 {

@@ -86,7 +86,7 @@ fn try_run(args: RunArgs) -> Result<Status, Status> {
     match args.standalone {
         Some(nodes) => {
             let overrides = [args.overrides, script_keys].concat();
-            Ok(standalone::run(&RunArgs { overrides, ..args }, &resolved.config, nodes)?.into())
+            Ok(standalone::run(&RunArgs { overrides, ..args }, &resolved, nodes)?.into())
         }
         None => node::run(&args, &resolved, given_dataset),
     }

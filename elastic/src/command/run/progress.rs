@@ -210,6 +210,9 @@ impl Printer {
             let here =
                 if role().prints_notes() { format!(", node {}", self.node) } else { String::new() };
             say(&format!("job {}{here}\n{}", short(state), opening::summary(restart, state)));
+            if let Some(why) = &restart.resolved.unused_gpus {
+                self.watch.on_incident("gpus_unused", why.clone(), state);
+            }
         }
         // The summary has said it.
         self.noted.extend(batch_note(state, restart));

@@ -54,8 +54,10 @@ pub(super) fn load(args: &RunArgs) -> Result<Resolved, Status> {
     resolved.notes.extend(worker::check_engine(&resolved.config).map_err(usage_error)?);
     if let Some(group) = role().group() {
         resolved.config.elastic.device = if group.uses_gpus { Device::Cuda } else { Device::Cpu };
+        resolved.unused_gpus.clone_from(&group.unused_gpus);
     } else {
-        resolved.notes.extend(resolved.config.resolve_device());
+        resolved.unused_gpus = resolved.config.resolve_device();
+        resolved.notes.extend(resolved.unused_gpus.clone());
         resolved.notes.extend(resolved.config.cpu_precision_note());
         if resolved.config.training.enable_cpu_offload && !resolved.config.uses_gpus() {
             resolved.notes.push("training.enable_cpu_offload has no effect on the CPU".into());

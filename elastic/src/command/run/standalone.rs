@@ -3,7 +3,7 @@
 use std::{fs, io, path::Path};
 
 use anyhow::{Context, Result, anyhow};
-use config::Config;
+use config::Resolved;
 use job::NodeId;
 
 use super::{
@@ -21,7 +21,8 @@ use crate::{
 };
 
 /// Runs a group of `nodes` to its end. An error is the exit of a group that did not start.
-pub(super) fn run(args: &RunArgs, config: &Config, nodes: u32) -> Result<Exit, Exit> {
+pub(super) fn run(args: &RunArgs, resolved: &Resolved, nodes: u32) -> Result<Exit, Exit> {
+    let config = &resolved.config;
     let first = NodeId::new("n1").expect("a valid name");
     let gpus = gpus::assign(args, config, &first, nodes, config.elastic.nproc_per_node)?;
     config.check_start(nodes, nodes).map_err(usage_error)?;
@@ -41,6 +42,7 @@ pub(super) fn run(args: &RunArgs, config: &Config, nodes: u32) -> Result<Exit, E
         folder,
         token: token(args, folder).map_err(failed)?,
         gpus,
+        unused_gpus: resolved.unused_gpus.clone(),
         resume_command: join_line::resuming(),
         stderr: config
             .is_script()

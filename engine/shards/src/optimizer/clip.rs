@@ -51,7 +51,7 @@ pub fn global_norm(
 }
 
 /// [`squares`], in the widest registers that the processor has.
-fn sum_of_squares(values: &[f32]) -> f64 {
+pub(crate) fn sum_of_squares(values: &[f32]) -> f64 {
     #[cfg(target_arch = "x86_64")]
     {
         #[target_feature(enable = "avx512f")]

@@ -11,7 +11,7 @@ mod compute;
 mod float8;
 pub(crate) mod rounds;
 
-pub(crate) use shards::reduce_scatter::{Splits, slots};
+pub(crate) use shards::reduce_scatter::Splits;
 
 pub(crate) use self::{
     compute::ComputeWeights,

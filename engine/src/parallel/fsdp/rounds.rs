@@ -118,7 +118,12 @@ pub fn recompute_activations(engine: &mut Engine, recomputes: bool) {
 }
 
 /// Makes DDP, ZeRO-1 and HSDP skip the sum within each node, which needs a further buffer. The bits
-/// are the same. All ranks must agree. Lasts for one generation.
-pub fn all_reduce_in_one_hop(engine: &mut Engine) {
-    engine.parallel.iter_mut().for_each(|parallel| parallel.flatten_replicas());
+/// are the same. All ranks call it together. Lasts for one generation.
+pub fn all_reduce_in_one_hop(
+    engine: &mut Engine,
+    comm: &mut dyn Communicator,
+    deadline: Instant,
+) -> Result<(), Error> {
+    let backend = (engine.config().device, engine.options.reduction);
+    engine.parallel.as_mut().ok_or(Error::NotEntered)?.flatten_replicas(comm, backend, deadline)
 }

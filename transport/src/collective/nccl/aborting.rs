@@ -16,6 +16,7 @@ use std::{
 };
 
 use super::{
+    SetupTimes,
     comm::{self, Comm},
     gpu::Context,
     lock,
@@ -58,8 +59,12 @@ impl Aborting {
                 is_freeing: AtomicBool::new(false),
             };
             let run = move || {
+                let (began, is_probe) = (Instant::now(), abort.context.is_probe);
                 abort.run(&sender);
                 drop(abort);
+                if !is_probe {
+                    SetupTimes::add(|times| times.free += began.elapsed());
+                }
                 let _ = sender.send(());
             };
             match std::thread::Builder::new().name("nccl-abort".into()).spawn(run) {

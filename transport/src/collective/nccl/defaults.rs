@@ -15,10 +15,17 @@ const KEEP_PLUGIN: (&str, &str) = ("NCCL_NET_PLUGIN_REF_COUNT", "1");
 const DEFAULT_PLUGIN: &str = "libnccl-net.so";
 
 /// What to try if NCCL cannot connect the ranks.
-pub const NCCL_START_ADVICE: &str = "run with NCCL_DEBUG=INFO to see why. Set NCCL_SOCKET_IFNAME \
-    if nodes have several network interfaces, set NCCL_CROSS_NIC=0 or NCCL_PXN_DISABLE=0 if the \
-    network's rails are isolated, try NCCL_NVLS_ENABLE=0, or raise comm.init_timeout_seconds if \
-    NCCL is only slow";
+#[must_use]
+pub fn nccl_start_advice(is_one_machine: bool) -> String {
+    let network = "set NCCL_SOCKET_IFNAME if nodes have several network interfaces, and \
+        NCCL_CROSS_NIC=0 or NCCL_PXN_DISABLE=0 if the network's rails are isolated. Then ";
+    format!(
+        "{}try NCCL_P2P_DISABLE=1, which cures a common hang between the GPUs of PCIe machines. \
+         Otherwise try NCCL_NVLS_ENABLE=0, run with NCCL_DEBUG=INFO, or raise \
+         comm.init_timeout_seconds if NCCL is only slow",
+        if is_one_machine { "" } else { network }
+    )
+}
 
 /// The variables that a process should set before it starts threads.
 #[must_use]

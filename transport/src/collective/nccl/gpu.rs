@@ -73,6 +73,8 @@ pub(super) struct Context {
     pub(super) allocator: Allocator,
     pub(super) abort_timeout: Duration,
     pub(super) scratch_limit: usize,
+    /// A link probe does not count in the [`SetupTimes`](super::SetupTimes) of a mesh.
+    pub(super) is_probe: bool,
 }
 
 impl Gpu {
@@ -100,6 +102,7 @@ impl Gpu {
             allocator: Allocator::Driver,
             abort_timeout: ABORT_TIMEOUT,
             scratch_limit: SCRATCH_LIMIT,
+            is_probe: false,
             device,
             compute,
         };

@@ -53,6 +53,7 @@ mod rdma;
 mod registry;
 mod self_check;
 mod sockets;
+mod timing;
 mod uneven;
 mod watchdog;
 
@@ -64,7 +65,7 @@ use std::{
 use super::{Error, HostMesh, host::wire::frame::Op};
 
 pub(super) use counter::Sums;
-pub use defaults::{NCCL_START_ADVICE, nccl_defaults};
+pub use defaults::{nccl_defaults, nccl_start_advice};
 pub use download::{CopyGuard, CopyStream};
 pub use fault::{GpuFault, is_remote_error};
 pub use gpu::{Gpu, GpuProperties, Libraries, driver_error, driver_version};
@@ -73,6 +74,8 @@ pub use kernels::Module;
 pub use memory::{DeviceAllocator, DeviceBlock, Pinned};
 pub use mesh::NcclMesh;
 pub use pair::Pair;
+pub use self_check::wrong_reduction_kernel;
+pub use timing::{FirstTransfer, SetupTimes};
 
 /// Variables that a process must set, overriding the user's, before it starts threads.
 ///

@@ -35,7 +35,7 @@ impl Pair {
         if gpu.free_memory()? < 2 * COMMUNICATOR_BYTES {
             return Ok(None);
         }
-        let context = &gpu.context;
+        let context = &Context { is_probe: true, ..gpu.context.clone() };
         let memory = Allocation::new(context, 2 * TIMED)?;
         context.compute.clear(memory.view())?;
         Ok(Some(Self { registry: Registry::new(context, AbortHandle::new()?), memory }))

@@ -13,6 +13,7 @@ use std::{
 };
 
 use super::{
+    SetupTimes,
     aborting::{Aborting, Transfers, drain},
     comm::Comm,
     ffi::{Handle, Nccl, Stream},
@@ -68,10 +69,12 @@ impl Registry {
         deadline: Instant,
         begin: impl FnOnce(&Nccl) -> Result<Handle, Error>,
     ) -> Result<Arc<Comm>, Error> {
+        let began = Instant::now();
         let (nccl, comm) = (&self.context.nccl, self.open(begin)?);
         self.wait(host, "connect", deadline, || {
             Ok(parent.map_or(Ok(true), |parent| parent.is_ready(nccl))? && comm.is_ready(nccl)?)
         })?;
+        SetupTimes::add(|times| times.create += began.elapsed());
         Ok(comm)
     }
 

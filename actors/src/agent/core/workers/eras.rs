@@ -98,6 +98,8 @@ impl Worker {
             | FromWorker::Unwritten(_)
             | FromWorker::ChecksLoads
             | FromWorker::ReadStall(_)
+            | FromWorker::KernelsChecked(_)
+            | FromWorker::NcclConnected(_)
             | FromWorker::Failed(..) => true,
             FromWorker::Ready { .. }
             | FromWorker::TurnedAway { .. }

@@ -6,7 +6,12 @@ use job::{
     Generation, Step, WorkerId,
     report::{FinalReport, Progress, SaveFailed, ShardSaved},
     supervised::Urgency,
-    unstable::{FromWorker, supervised::record_message},
+    unstable::{
+        FromWorker,
+        gpus::{KERNELS_CHECKED, NCCL_CONNECTED},
+        links::PROBED,
+        supervised::record_message,
+    },
 };
 
 use super::transfers::ShardWrite;
@@ -129,8 +134,15 @@ impl Workers {
                         cx.warn(warning);
                     }
                 }
-                cx.emit(Effect::Record(Record::Probed(probe.clone())));
+                cx.observe(PROBED, probe);
             }
+            FromWorker::KernelsChecked(ref check) => {
+                if let Some(warning) = &check.warning {
+                    cx.warn_rarely(format!("warning: {warning}"));
+                }
+                cx.observe(KERNELS_CHECKED, check);
+            }
+            FromWorker::NcclConnected(ref times) => cx.observe(NCCL_CONNECTED, times),
             FromWorker::TurnedAway { strangers, stale, late, crowded } => {
                 let counts = [
                     ("strangers", strangers),

@@ -39,12 +39,17 @@ pub(super) enum Verdict {
     Working,
     /// The worker has just passed the step timeout, in a phase that has a longer limit.
     Slow,
-    /// The worker has just passed the step timeout while connecting, which has its own timeout.
+    /// The worker has just passed [`connect_patience`] while connecting, which has its own timeout.
     SlowToConnect,
     /// The worker has waited for its peers for the step timeout.
     Stalled(Generation),
     /// The worker has passed the limit with this name.
     Hung(&'static str),
+}
+
+/// The time without progress after which connecting gets a warning. Long steps do not excuse it.
+pub(super) fn connect_patience(timeouts: &Timeouts) -> Duration {
+    timeouts.step.min(Duration::from_secs(60))
 }
 
 impl Watchdog {
@@ -72,16 +77,18 @@ impl Watchdog {
             true => (timeouts.step, "elastic.step_timeout_s"),
             false => (timeouts.long_phase(), "10 × elastic.step_timeout_s"),
         };
-        let has_become_slow = idle > timeouts.step && before <= timeouts.step;
+        let has_passed = |time| idle > time && before <= time;
         match (activity.phase, activity.place) {
             (Phase::Idle, _) => Verdict::Waiting,
-            (Phase::Connecting, _) if has_become_slow => Verdict::SlowToConnect,
+            (Phase::Connecting, _) if has_passed(connect_patience(timeouts)) => {
+                Verdict::SlowToConnect
+            }
             (Phase::Connecting, _) => Verdict::Working,
             (_, Some((generation, _))) if idle > limit && activity.in_collective => {
                 Verdict::Stalled(generation)
             }
             _ if idle > limit => Verdict::Hung(name),
-            _ if has_become_slow => Verdict::Slow,
+            _ if has_passed(timeouts.step) => Verdict::Slow,
             (_, None) => Verdict::Waiting,
             _ if awaits_peers && !idle.is_zero() => Verdict::Waiting,
             _ => Verdict::Working,

@@ -115,6 +115,9 @@ impl Rank {
             }
             Request::AsyncTensorParallel(enabled) => self.async_tensor_parallel = enabled,
             Request::Join(generation, addresses) => self.join(listener, generation, addresses)?,
+            Request::CheckKernels => {
+                return Ok(json!(engine::unstable::check_kernels(self.index, true, true)?));
+            }
             Request::Initialize => engine?.initialize(),
             Request::Sync(from, to) => engine?.sync(comm?, &from, &to, deadline())?,
             Request::Protect => {

@@ -82,21 +82,24 @@ fn campaign_jobs_of_the_first_revision_keep_their_attention_kernels() {
 #[test]
 #[ignore = "campaign: a failure that needs a faulty GPU"]
 fn campaign_kernels_that_fail_their_check_are_replaced() {
-    // Each check downloads the number of wrong values.
+    // Attention's check downloads the number of wrong values.
     let job = gemma_3(1, "lora.r=8 quantize.base=nf4").with("NULL_CUDA_DOWNLOAD", "1x1");
+    let job = job.with("NULL_CUDA_WRONG", "dequantize_nf4_f16");
     let mut run = Run::start(job.setup);
     run.finish(LIMIT);
     let output = read(&run, "nodes/n1/worker-0.log");
-    for faster in ["FlashAttention for heads of width 256", "the NF4 kernel"] {
-        let line = format!("{faster} failed its check on this GPU (wrong values: 1)");
-        assert_eq!(output.matches(&line).count(), 1, "{output}");
+    for line in [
+        "FlashAttention for heads of width 256 failed its check on this GPU (wrong values: 1)",
+        "a fused kernel failed its check on this GPU (dequantize_nf4 gives wrong values)",
+    ] {
+        assert_eq!(output.matches(line).count(), 1, "{output}");
     }
     let log = null::logs(job.logs.path()).remove(0);
     assert!(!blocks(&log, EFFICIENT).is_empty());
     assert!(blocks(&log, "dequantize_nf4").is_empty());
 
     // A GPU that passes the checks has another canary digest.
-    run.setup.environment.pop();
+    run.setup.environment.truncate(run.setup.environment.len() - 2);
     run.setup.steps += 1;
     run.launch();
     run.finish(LIMIT);

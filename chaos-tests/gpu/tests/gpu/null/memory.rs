@@ -207,3 +207,18 @@ fn campaign_every_gpu_of_spot_fleets_fits_its_plan() {
         }
     }
 }
+
+#[test]
+fn the_operators_that_replace_the_fused_kernels_need_hardly_more_memory() {
+    // The most that libtorch has taken from the GPU.
+    let peak = |keys: &str| {
+        let keys = format!("model.n_layers=8 model.hidden_dim=8192 model.vocab_size=65536 {keys}");
+        let mut job = Job::on_bytes(1, &keys).with("ELASTIC_FAULT_ZERO_WEIGHTS", 1);
+        (job.setup.seq_len, job.setup.steps, job.setup.micro_batches) = (8192, 1, 1);
+        let log = job.run().unwrap_or_else(|output| panic!("{output}")).remove(0);
+        let in_use = |line: &str| line.strip_prefix("allocate ")?.rsplit(' ').next()?.parse().ok();
+        log.lines().filter_map(in_use).fold(0.0, f64::max)
+    };
+    let (fused, unfused) = (peak(""), peak("elastic.fused_kernels=false"));
+    assert!(unfused < 1.1 * fused, "{unfused} bytes against {fused}");
+}

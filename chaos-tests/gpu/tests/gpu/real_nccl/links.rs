@@ -7,7 +7,7 @@ use gpu_tests::real_nccl::{Action, LAUNCH, Link, Nccl};
 use serde_json::Value;
 
 use super::job::{NVLINK, SOCKETS, assert_continued_from_memory, setup, wait, wait_for_mesh};
-use crate::support::LIMIT;
+use crate::support::{LIMIT, read};
 
 /// A dead link shows as a hang, which takes a step timeout to detect.
 const IMPATIENT: &str = "elastic.step_timeout_s=4";
@@ -113,4 +113,19 @@ fn campaign_link_1_a_link_that_slows_down_is_named_and_stays_in_use() {
     run.wait_step(step + 3, LIMIT);
     assert_eq!(run.history().generation(), probe["generation"].as_u64().unwrap());
     assert!(run.report().contains("slow links: "), "{}", run.report());
+}
+
+#[test]
+fn a_first_transfer_that_hangs_on_one_machine_gets_a_warning_about_p2p() {
+    let nccl = Nccl::default();
+    nccl.mute(Link::Pair(0, 1));
+    let keys = format!("{IMPATIENT} elastic.nproc_per_node=2 comm.init_timeout_seconds=10");
+    let mut setup = setup(&nccl, 1, NVLINK, &keys);
+    setup.micro_batches = 2;
+    let mut run = Run::start(setup);
+    let warning = "NCCL has not connected the ranks after 4 s; try NCCL_P2P_DISABLE=1";
+    wait(&mut run, "the warning", |run| read(run, "run.log").contains(warning).then_some(()));
+    // The warning does not end the attempt.
+    let next = wait(&mut run, "a new attempt", |run| run.history().of("planned").nth(1).cloned());
+    assert!(next["reason"].as_str().unwrap().contains("deadline"), "{next}");
 }

@@ -63,6 +63,10 @@ fn a_job_continues_from_memory_with_its_named_plugin_after_a_kill_inside_nccl() 
     run.finish(LIMIT);
     assert_eq!(nccl.victims().len(), 1);
     assert_continued_from_memory(&run);
+    let times = run.history().of("nccl_connected").last().expect("NCCL's times").clone();
+    for part in ["free_seconds", "create_seconds", "contact_seconds"] {
+        assert!(times[part].as_f64() > Some(0.0), "{times}");
+    }
 
     let logs = fs::read_dir(logs).expect("the logs");
     let logs: String =

@@ -114,3 +114,44 @@ fn a_joiner_receives_only_its_shard() {
         assert_eq!(ranks.digests(), before);
     }
 }
+
+/// The peers that each rank connects for sends: before its first step, and in it.
+fn connected_peers(ranks: &mut Ranks, mesh: Mesh, on_node: usize) -> Vec<[i64; 2]> {
+    // A tiny model is sharded so unequally that an all-gather reaches beyond the neighbors.
+    let mut base = if mesh.sharding == Sharding::Replicated { config() } else { million() };
+    base.training.global_batch_size = mesh.data as usize;
+    ranks.begin(&mesh.apply(&base), DEFAULTS, mesh.ranks());
+    let before = ranks.count(|ranks| ranks.run(&Request::Arrange(on_node, 1)));
+    let during = ranks.count(Ranks::step);
+    before
+        .iter()
+        .zip(during)
+        .map(|(before, during)| [before[NcclPeers], during[NcclPeers]])
+        .collect()
+}
+
+#[test]
+fn replicas_connect_only_the_peers_of_their_route() {
+    let peers = connected_peers(&mut Ranks::spawn(8), Mesh::data(Sharding::Replicated, 8), 4);
+    // Three on the node. On the other node, those that a rank sends sums or its shard to.
+    assert_eq!(peers, [4, 4, 5, 7, 7, 5, 4, 4].map(|count| [count, 0]));
+}
+
+#[test]
+#[ignore = "campaign: variations"]
+fn campaign_no_step_connects_a_peer_on_uneven_nodes() {
+    let mut ranks = Ranks::spawn(8);
+    let zero1 = |data| Mesh::data(Sharding::Zero1, data);
+    for (mesh, on_node) in [
+        (Mesh::data(Sharding::Replicated, 7), 4),
+        (Mesh::data(Sharding::Replicated, 8), 3),
+        (Mesh { context: 2, ..Mesh::data(Sharding::Replicated, 4) }, 4),
+        (Mesh { tensor: 2, ..Mesh::data(Sharding::Replicated, 4) }, 4),
+        (zero1(7), 4),
+        (Mesh { context: 2, ..zero1(4) }, 4),
+        (Mesh { replicas: 4, ..Mesh::fsdp(8) }, 4),
+    ] {
+        let peers = connected_peers(&mut ranks, mesh, on_node);
+        assert!(peers.iter().all(|[_, during]| *during == 0), "{mesh:?}: {peers:?}");
+    }
+}
