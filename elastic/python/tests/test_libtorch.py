@@ -102,10 +102,10 @@ def test_the_engine_gets_nvidias_wheels_from_another_site_than_torchs(monkeypatc
     folder = tmp_path / "nvidia/cu13/lib"
     folder.mkdir(parents=True)
     monkeypatch.syspath_prepend(tmp_path)
-    assert cli.engine_variables()["ELASTIC_LIBTORCH_LIB"].split(":")[1:] == [str(folder)]
+    assert cli.nvidia_wheels_elsewhere(TORCH.parent) == [folder]
     # A torch from conda, or from source, has its own.
     monkeypatch.setattr(cli.metadata, "requires", lambda _: ["sympy"])
-    assert ":" not in cli.engine_variables()["ELASTIC_LIBTORCH_LIB"]
+    assert cli.nvidia_wheels_elsewhere(TORCH.parent) == []
 
 
 def test_the_wheel_is_built_for_the_tested_releases():
