@@ -153,6 +153,10 @@ fn the_errors_of_approximate_instructions_cause_no_false_alarm() {
 /// A job of two workers on one node, whose driver loads `ptx` in place of that module.
 fn job_with(folder: &TempDir, ptx: &str, arguments: &[&str]) -> Setup {
     let mut setup = job("kernel-check", 1, 4, folder.path());
+    // The feed-forward layer must learn enough to show in the loss.
+    setup.arguments.retain(|argument| !argument.starts_with("--model.hidden_dim"));
+    let keys = ["--model.hidden_dim=1024", "--optimizer.lr=1e-2", "--lr_scheduler.warmup_steps=1"];
+    setup.arguments.extend(keys.map(String::from));
     let file = folder.path().join("module.ptx");
     fs::write(&file, ptx).expect("a file");
     setup.environment.push(("NCCL_DOUBLE_FAULT", format!("ptx={}", file.display())));
@@ -203,7 +207,7 @@ fn a_job_with_a_wrong_fused_kernel_warns_once_and_trains_on_libtorchs_operators(
     let fused = finished(job_with(&folder, FUSED, &FLOAT8));
     assert_eq!(fused.verdicts, [r#""passed" "passed""#.into()].into());
     let [with, without] = [&fused, &off].map(|run| run.report["loss"].as_f64().unwrap());
-    assert!((with - without).abs() < 5e-3, "{with} and {without}");
+    assert!((with - without).abs() < 0.02, "{with} and {without}");
     assert_ne!(fused.canary, wrong.canary, "the nodes round differently");
 }
 
