@@ -121,7 +121,8 @@ impl<'a> Verdict<'a> {
     /// Whether transfers did not arrive, in the job or in a probe of the GPUs of one machine.
     pub(super) fn has_hung(&self, is_one_machine: bool) -> bool {
         let is_local = |link: &Value| is_one_machine || link["nodes"][0] == link["nodes"][1];
-        of_kind(&self.events, gpus::NCCL_SLOW).next().is_some()
+        let has = |kind| of_kind(&self.events, kind).next().is_some();
+        has(gpus::NCCL_SLOW) && !has(gpus::NCCL_CONNECTED)
             || failed_links(&self.events).any(is_local)
     }
 
