@@ -100,7 +100,10 @@ def test_the_engine_gets_nvidias_wheels_from_another_site_than_torchs(monkeypatc
     from _elastic import cli
 
     folder = tmp_path / "nvidia/cu13/lib"
-    folder.mkdir(parents=True)
+    # torch has its own cuDNN.
+    for file in (folder / "libonly_here.so.1", tmp_path / "nvidia/cudnn/lib/libcudnn.so.9"):
+        file.parent.mkdir(parents=True)
+        file.touch()
     monkeypatch.syspath_prepend(tmp_path)
     assert cli.nvidia_wheels_elsewhere(TORCH.parent) == [folder]
     # A torch from conda, or from source, has its own.

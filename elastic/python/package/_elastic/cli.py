@@ -10,15 +10,24 @@ from . import libtorch
 
 
 def nvidia_wheels_elsewhere(torch_site: Path) -> list[Path]:
-    """The libraries that `import torch` finds in other folders of `sys.path` than its own."""
-    sites = (
-        Path(site) for site in sys.path if site and Path(site).resolve() != torch_site.resolve()
-    )
-    found = [lib for site in sites for lib in sorted(site.glob("nvidia/*/lib"))]
-    # A torch that was not built for these wheels must keep its own libraries.
-    if found and any(it.startswith("nvidia-") for it in metadata.requires("torch") or []):
-        return found
-    return []
+    """The folders of `sys.path` in which `import torch` finds libraries that its own site lacks."""
+    found = []
+    names = {file.name for file in torch_site.glob("nvidia/*/lib/*.so*")}
+    for lib in (lib for site in sys.path if site for lib in Path(site).glob("nvidia/*/lib")):
+        own = {file.name for file in lib.glob("*.so*")}
+        # Another version of a library must not be mixed with the one that is found first.
+        if own and own.isdisjoint(names):
+            found.append(lib)
+            names |= own
+    return found if found and is_built_for_nvidia_wheels() else []
+
+
+def is_built_for_nvidia_wheels() -> bool:
+    """A torch from conda, or from source, must keep its own libraries."""
+    try:
+        return any(name.startswith("nvidia-") for name in metadata.requires("torch") or [])
+    except metadata.PackageNotFoundError:
+        return False
 
 
 def engine_variables() -> dict[str, str]:
