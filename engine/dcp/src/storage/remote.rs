@@ -10,6 +10,7 @@ mod retry;
 mod tests;
 #[cfg(test)]
 mod throttled;
+mod timer;
 #[cfg(test)]
 mod transfer_tests;
 mod upload;

@@ -17,17 +17,11 @@ use object_store::client::{HttpError, HttpRequest, HttpResponse};
 use object_store::{Error, GetResult, PutPayload, PutPayloadMut};
 
 use super::limit::Limit;
+use super::timer::{Counters, TICK, Tick, Timer};
 use crate::storage::{bytes_transferred, count_transfer, count_write, stall};
 
 /// The HTTP client sends the chunks that it has taken even after the request is dropped.
 const CHUNK: usize = 64 << 10;
-const TICK: Duration = Duration::from_millis(250);
-/// The send queues are read only after this silence, because that takes milliseconds.
-const QUIET: Duration = Duration::from_secs(1);
-/// The shortest timeout while bytes are queued: a slow receiver opens its window in large steps.
-const QUEUED_TIMEOUT: Duration = Duration::from_secs(5);
-/// A request is not waiting for the link once the process has moved so many other bytes.
-const OVERTAKEN: u64 = 256 << 20;
 /// A shorter send queue holds only the headers of a request.
 const HEADERS: u64 = 4096;
 /// The signs of life that count for one response. S3 sends one about every ten seconds.
@@ -55,48 +49,29 @@ pub(super) async fn watch<T>(
 ) -> (Result<Result<T, Error>, Duration>, Duration) {
     let attempt = Arc::<Attempt>::default();
     let mut request = std::pin::pin!(ATTEMPT.scope(Arc::clone(&attempt), request));
-    // Counted in ticks, so that a pause of this process is not taken for one of the store.
-    let [mut elapsed, mut silence, mut link_silence] = [Duration::ZERO; 3];
-    let (mut position, mut moved_before, mut queued) = ((0, 0), bytes_transferred(), None);
-    let mut link = LINK.load(Ordering::Relaxed);
-    let doubled = limit.first.saturating_mul(2_u32.saturating_pow(cancelled));
+    let mut timer = Timer::new(limit, cancelled, Counters::read(&attempt, None));
     loop {
         if let Ok(result) = tokio::time::timeout(TICK, &mut request).await {
-            return (Ok(result), elapsed - silence);
+            return (Ok(result), timer.moving());
         }
-        elapsed += TICK;
-        silence += TICK;
-        let now = (attempt.received.load(Ordering::Relaxed), chunks_in_use(limit));
-        let mut has_moved = std::mem::replace(&mut position, now) != now;
-        let is_overtaken = bytes_transferred() - moved_before > OVERTAKEN;
-        if has_moved {
-            moved_before = bytes_transferred();
-        } else if limit.payload.is_none() || is_overtaken {
-            queued = None;
-        } else if silence >= QUIET {
-            let now = queued_bytes(attempt.port.load(Ordering::Relaxed));
-            has_moved = queued.replace(now).is_some_and(|before| before != now);
+        let now = Counters::read(&attempt, limit.payload.as_ref());
+        match timer.tick(now, || queued_bytes(attempt.port.load(Ordering::Relaxed))) {
+            Tick::Silent => continue,
+            Tick::Stalled(silence) => return (Err(silence), timer.moving()),
+            Tick::Moved { is_write: true } => count_write(1),
+            Tick::Moved { is_write: false } => count_transfer(1),
         }
-        if has_moved {
-            silence = Duration::ZERO;
-            // Each attempt first fills the socket's buffers, even if the store reads nothing.
-            if limit.payload.is_some() && elapsed > QUIET {
-                count_write(1)
-            } else {
-                count_transfer(1)
-            }
-            LINK.fetch_add(1, Ordering::Relaxed);
-        }
-        let link_before = std::mem::replace(&mut link, LINK.load(Ordering::Relaxed));
-        let may_wait = link != link_before && limit.payload.is_none() && !is_overtaken;
-        link_silence = if has_moved || may_wait { Duration::ZERO } else { link_silence + TICK };
-        // The longer an attempt has moved, the more its repetition would cost.
-        let mut allowed = doubled.max(elapsed - silence);
-        if queued > Some(0) {
-            allowed = allowed.max(QUEUED_TIMEOUT);
-        }
-        if link_silence >= allowed || silence >= limit.longest {
-            return (Err(silence), elapsed - silence);
+        timer.saw_link(LINK.fetch_add(1, Ordering::Relaxed) + 1);
+    }
+}
+
+impl Counters {
+    fn read(attempt: &Attempt, payload: Option<&PutPayload>) -> Self {
+        Self {
+            received: attempt.received.load(Ordering::Relaxed),
+            chunks: chunks_in_use(payload),
+            transferred: bytes_transferred(),
+            link: LINK.load(Ordering::Relaxed),
         }
     }
 }
@@ -149,8 +124,8 @@ pub(super) fn note_port(request: &HttpRequest) {
 }
 
 /// Sums the numbers of the chunks that the HTTP client has cloned and not yet written to its socket.
-fn chunks_in_use(limit: &Limit) -> usize {
-    let chunks = (1..).zip(limit.payload.iter().flatten());
+fn chunks_in_use(payload: Option<&PutPayload>) -> usize {
+    let chunks = (1..).zip(payload.into_iter().flatten());
     chunks.filter(|(_, chunk)| !chunk.is_unique()).map(|(number, _)| number).sum()
 }
 
