@@ -4,12 +4,13 @@
 
 use std::{collections::BTreeMap, rc::Rc};
 
-use anyhow::{Context, Result, bail, ensure};
-use yaml_rust2::{Event, parser::Parser, scanner::TScalarStyle};
+use anyhow::{Context, Result, bail};
+use yaml_rust2::{Event, scanner::TScalarStyle};
+
+use crate::yaml::{Events, Size};
 
 /// A card with 10,000 configurations has about 200,000 values.
-const MAX_VALUES: usize = 4_000_000;
-const MAX_DEPTH: usize = 128;
+const LIMITS: Size = Size { bytes: 256 << 20, values: 4_000_000, depth: 128 };
 
 #[derive(Clone)]
 pub(super) enum Node {
@@ -50,28 +51,15 @@ impl Node {
     }
 }
 
-/// A node with its number of values and its depth, both counted with aliases expanded.
-#[derive(Clone)]
-struct Measured {
-    node: Node,
-    values: usize,
-    depth: usize,
-}
-
 /// The first document of a text, which is a map or empty.
 pub(super) fn parse(text: &str) -> Result<Node> {
-    let mut parser = Parser::new_from_str(text);
-    let mut anchors = BTreeMap::<usize, Measured>::new();
+    let mut events = Events::new(text, LIMITS)?;
+    let mut anchors = BTreeMap::<usize, Node>::new();
     // A stack of unfinished lists and maps: the anchor ID (0 for none) and the children so far.
-    let mut open = Vec::<(usize, Vec<Measured>)>::new();
+    let mut open = Vec::<(usize, Vec<Node>)>::new();
     let mut root = Node::Null;
-    let mut events = 0;
     loop {
-        let (event, place) =
-            parser.next_token().map_err(|error| crate::yaml::invalid(text, &error))?;
-        let too_large = || format!("line {}: the YAML is too large or too deep", place.line());
-        events += 1;
-        ensure!(events <= MAX_VALUES, too_large());
+        let event = events.next()?;
         let (anchor, finished) = match event {
             Event::DocumentEnd | Event::StreamEnd => break,
             Event::Scalar(text, style, anchor, _) => (anchor, scalar(&text, style)),
@@ -83,16 +71,16 @@ pub(super) fn parse(text: &str) -> Result<Node> {
                 continue;
             }
             Event::SequenceEnd | Event::MappingEnd => {
-                let (anchor, children) = open.pop().unwrap_or_default();
-                (anchor, collection(children, event == Event::MappingEnd))
+                let (anchor, nodes) = open.pop().unwrap_or_default();
+                let is_map = event == Event::MappingEnd;
+                (anchor, if is_map { map(&nodes) } else { Node::List(nodes.into()) })
             }
             _ => continue,
         };
-        ensure!(finished.values <= MAX_VALUES && finished.depth <= MAX_DEPTH, too_large());
         anchors.insert(anchor, finished.clone());
         match open.last_mut() {
             Some((_, children)) => children.push(finished),
-            None => root = finished.node,
+            None => root = finished,
         }
     }
     match root {
@@ -101,19 +89,9 @@ pub(super) fn parse(text: &str) -> Result<Node> {
     }
 }
 
-fn scalar(text: &str, style: TScalarStyle) -> Measured {
+fn scalar(text: &str, style: TScalarStyle) -> Node {
     let is_null = style == TScalarStyle::Plain && ["", "~", "null", "Null", "NULL"].contains(&text);
-    let node = if is_null { Node::Null } else { Node::Text(text.into()) };
-    // A long text counts as several values.
-    Measured { node, values: 1 + text.len() / 64, depth: 0 }
-}
-
-fn collection(children: Vec<Measured>, is_map: bool) -> Measured {
-    let values = 1 + children.iter().map(|child| child.values).sum::<usize>();
-    let depth = 1 + children.iter().map(|child| child.depth).max().unwrap_or(0);
-    let nodes = Vec::from_iter(children.into_iter().map(|child| child.node));
-    let node = if is_map { map(&nodes) } else { Node::List(nodes.into()) };
-    Measured { node, values, depth }
+    if is_null { Node::Null } else { Node::Text(text.into()) }
 }
 
 fn map(keys_and_values: &[Node]) -> Node {
@@ -141,9 +119,9 @@ mod tests {
     fn aliases_and_nesting_are_bounded() {
         let level = |n: usize| format!("a{}: &a{0} [*a{n}, *a{n}, *a{n}, *a{n}]\n", n + 1);
         let repeated = format!("a0: &a0 x\n{}", String::from_iter((0..20).map(level)));
-        for text in [repeated, "- ".repeat(10_000)] {
+        for (text, limit) in [(repeated, "4000000 values"), ("- ".repeat(10_000), "128 levels")] {
             let error = common::error::describe(parse(&text).err().unwrap());
-            assert!(error.contains("too large or too deep"));
+            assert!(error.contains(limit), "{error}");
         }
     }
 }
