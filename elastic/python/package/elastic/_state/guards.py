@@ -4,6 +4,7 @@ import ast
 import sys
 from collections.abc import Iterator
 from functools import lru_cache
+from typing import NamedTuple
 
 from .._base.source import parse
 from .nodes import attributes_of, is_own
@@ -49,37 +50,56 @@ def tested(test: ast.AST | None, is_negated: bool = False) -> Iterator[tuple[str
             yield name, is_negated
 
 
+def aliases(tree: ast.AST) -> Iterator[tuple[str | None, ast.AST | None]]:
+    """Each alias or helper function, with an expression that gives its value."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Assign):
+            yield name_of(node.targets[0]), node.value
+        elif isinstance(node, ast.FunctionDef) and isinstance(node.body[-1], ast.Return):
+            yield node.name, node.body[-1].value
+
+
+def guard_names(tree: ast.AST) -> set[str | None]:
+    guards: set[str | None] = set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.If):
+            # After an early exit, the code that follows runs while the condition is false.
+            names = tested(node.test, isinstance(node.body[-1], ast.Return | ast.Continue))
+            stores = (one for one in ast.walk(node) if type(vars(one).get("ctx")) is ast.Store)
+            assigned = set(map(name_of, stores))
+            guards |= {name for name, negated in names if negated or name in assigned}
+    for alias, value in aliases(tree):
+        guards |= {name for name, negated in tested(value) if negated}
+        if alias in guards:
+            guards |= {name_of(value)} - {None}
+    return guards
+
+
+def deciding_names(tree: ast.AST) -> set[str | None]:
+    """The names that the script compares, tests, or passes to a function of its own."""
+    functions = {one.name for one in ast.walk(tree) if isinstance(one, ast.FunctionDef)}
+    names: set[str | None] = set()
+    for node in ast.walk(tree):
+        is_own_call = isinstance(node, ast.Call) and name_of(node) in functions
+        if is_own_call or isinstance(node, ast.Compare) or hasattr(node, "test"):
+            names.update(map(name_of, ast.walk(getattr(node, "test", node))))
+    return names
+
+
+class Source(NamedTuple):
+    used: set[str | None]
+    guards: set[str | None]
+    deciding: set[str | None]
+
+
 @lru_cache(1)
-class Source:
-    def __init__(self, files: frozenset[str]) -> None:
-        tree = ast.Module([one for file in files for one in parse(file).body], [])
-        self.used = {name_of(one) for one in ast.walk(tree) if not isinstance(one, ast.Constant)}
-        self.guards: set[str | None] = set()
-        # The names that the script compares, tests, or passes to a function of its own.
-        self.deciding: set[str | None] = set()
-        functions = {one.name for one in ast.walk(tree) if isinstance(one, ast.FunctionDef)}
-        # Each alias or helper function, with an expression that gives its value.
-        aliases: list[tuple[str | None, ast.AST | None]] = []
-        for node in ast.walk(tree):
-            is_own_call = isinstance(node, ast.Call) and name_of(node) in functions
-            if is_own_call or isinstance(node, ast.Compare) or hasattr(node, "test"):
-                self.deciding.update(map(name_of, ast.walk(getattr(node, "test", node))))
-            if isinstance(node, ast.If):
-                # After an early exit, the code that follows runs while the condition is false.
-                names = tested(node.test, isinstance(node.body[-1], ast.Return | ast.Continue))
-                stores = (one for one in ast.walk(node) if type(vars(one).get("ctx")) is ast.Store)
-                assigned = set(map(name_of, stores))
-                self.guards |= {name for name, negated in names if negated or name in assigned}
-            elif isinstance(node, ast.Assign):
-                aliases.append((name_of(node.targets[0]), node.value))
-            elif isinstance(node, ast.FunctionDef) and isinstance(node.body[-1], ast.Return):
-                aliases.append((node.name, node.body[-1].value))
-        for alias, value in aliases:
-            self.guards |= {name for name, negated in tested(value) if negated}
-            self.guards |= {name_of(value)} - {None} if alias in self.guards else set()
+def analyze(files: frozenset[str]) -> Source:
+    tree = ast.Module([one for file in files for one in parse(file).body], [])
+    used = {name_of(one) for one in ast.walk(tree) if not isinstance(one, ast.Constant)}
+    return Source(used, guard_names(tree), deciding_names(tree))
 
 
 def own_source() -> Source:
     modules = (module for name, module in list(sys.modules.items()) if is_own(name))
     files = (attributes_of(module).get("__file__") for module in modules)
-    return Source(frozenset(file for file in files if isinstance(file, str)))
+    return analyze(frozenset(file for file in files if isinstance(file, str)))
