@@ -164,7 +164,8 @@ impl<B: Buffer, P: Copy + Debug + PartialEq + Serialize + DeserializeOwned> Stor
     /// After an error, the rank still holds them all.
     fn keep_only(&mut self, wanted: &[Shard]) -> Result<()> {
         self.spares.settled()?.retain(|(shard, _)| wanted.contains(shard));
-        let (progress, old) = (self.progress(), self.shard());
+        let progress = self.progress();
+        let old = self.shard();
         let held = BTreeMap::from_iter(self.all()?);
         let find = |needed| held.get(&needed).ok_or(Error::Shard { held: old, needed });
         let copy = |&shard: &Shard| Ok((shard, find(shard)?.to_device(B::HOST)?));

@@ -78,7 +78,8 @@ impl Check<'_> {
             // The dimension along which real and imaginary parts are paired.
             let (shape, pair) = if halves { ([2, -1], -2) } else { ([-1, 2], -1) };
             let parts = |x: &Tensor| exact(x)?.f_unflatten(-1, shape)?.f_unbind(pair);
-            let (x, angles) = (parts(&x)?, parts(&angles.f_unsqueeze(1)?)?);
+            let x = parts(&x)?;
+            let angles = parts(&angles.f_unsqueeze(1)?)?;
             let (cosine, sine) = (&angles[0], angles[1].f_mul_scalar(f64::from(sign))?);
             let real = x[0].f_mul(cosine)?.f_sub(&x[1].f_mul(&sine)?)?;
             let imaginary = x[0].f_mul(&sine)?.f_add(&x[1].f_mul(cosine)?)?;
@@ -96,7 +97,8 @@ impl Check<'_> {
         _ = logits.f_get(5)?.f_get(0)?.f_fill_(100.0)?;
         let targets =
             Tensor::f_from_slice(&[16, 823, IGNORED, 15, 824, 17, 26, 35, 300, 613, 822])?;
-        let (on_gpu, wanted) = (self.up(&logits)?, self.up(&targets)?);
+        let on_gpu = self.up(&logits)?;
+        let wanted = self.up(&targets)?;
         let logits = exact(&logits)?;
         let [sums, picked] = unfused::logsumexp(&logits, &targets, first)?;
         let found = self.kernels.logsumexp(&on_gpu, &wanted, first)?;
@@ -104,7 +106,8 @@ impl Check<'_> {
         self.is_close("logsumexp", &found[1], &picked)?;
 
         let factor = Tensor::f_from_slice(&[12.0_f32])?;
-        let (rounded, scale) = (self.up(&sums.f_to_kind(Kind::Float)?)?, self.up(&factor)?);
+        let rounded = self.up(&sums.f_to_kind(Kind::Float)?)?;
+        let scale = self.up(&factor)?;
         let found =
             self.kernels.cross_entropy_backward(&on_gpu, &wanted, first, &rounded, &scale)?;
         let expected = unfused::cross_entropy_backward(&logits, &targets, first, &sums, &factor)?;
@@ -121,7 +124,8 @@ impl Check<'_> {
             let add = |a: Result<Tensor, Error>, b: Result<Tensor, Error>| Ok(a?.f_add(&b?)?);
             let sum = tree::partials(0, count, leaves, add).remove(0).1?;
             let before = random("before", &[length], 1.0, sums)?;
-            let (out, rows) = (self.up(&before)?, self.up(&rows)?);
+            let out = self.up(&before)?;
+            let rows = self.up(&rows)?;
             self.kernels.sum_tree(&out, &rows, /* adds */ true)?;
             self.is_equal(name, &out, &before.f_add(&sum)?)?;
             self.kernels.sum_tree(&out, &rows, /* adds */ false)?;
@@ -158,8 +162,10 @@ impl Check<'_> {
     }
 
     fn float8_products(&self) -> Result<(), Error> {
-        let (kind, x) = (Kind::Float8e4m3fn, random("x", &[50, 48], 1.0, Kind::Float)?);
-        let (on_gpu, scale) = (self.up(&x)?, Tensor::f_from_slice(&[77.7_f32])?);
+        let kind = Kind::Float8e4m3fn;
+        let x = random("x", &[50, 48], 1.0, Kind::Float)?;
+        let on_gpu = self.up(&x)?;
+        let scale = Tensor::f_from_slice(&[77.7_f32])?;
         let packed = Tensor::f_empty(x.size(), (kind, self.gpu))?;
         self.kernels.pack(&packed, &on_gpu, &self.up(&scale)?)?;
         let expected = float8::quantize(&x.f_to_kind(Kind::BFloat16)?, &scale, kind)?;

@@ -46,8 +46,10 @@ pub(crate) fn cross_entropy_backward(
     let [columns, is_own] = target_columns(logits, targets, first)?;
     let minus_one = is_own.f_to_kind(logsumexp.kind())?.f_neg()?;
     let scales = targets.f_ge(0)?.f_mul(factor)?.f_unsqueeze(1)?;
-    let (out, logsumexp) = (logits.f_empty_like()?, logsumexp.f_unsqueeze(1)?);
-    let (rows, step) = (logits.size()[0], rows_per_chunk(logits));
+    let out = logits.f_empty_like()?;
+    let logsumexp = logsumexp.f_unsqueeze(1)?;
+    let rows = logits.size()[0];
+    let step = rows_per_chunk(logits);
     for start in (0..rows).step_by(step as usize) {
         let chunk = |x: &Tensor| x.f_narrow(0, start, step.min(rows - start));
         let mut gradient = chunk(logits)?.f_sub(&chunk(&logsumexp)?)?.f_exp_()?;

@@ -21,7 +21,8 @@ impl Protocol {
         let (Some(member), State::Running(operation)) = (&self.member, &self.state) else {
             return self.on_failure(Failure::Fatal(why), kind);
         };
-        let (generation, ranks) = (member.plan.generation, member.plan.members.len() as u32);
+        let generation = member.plan.generation;
+        let ranks = member.plan.members.len() as u32;
         let transferred = match member.restore.as_deref() {
             Some(Restore::Live { step, .. }) => Some(*step),
             _ => None,

@@ -263,8 +263,7 @@ impl<'a> Verdict<'a> {
 
     /// Returns what `pick` finds in each link that the workers have measured, by the link's name.
     fn probed<T>(&self, pick: impl Fn(&Value) -> Option<T>) -> BTreeMap<String, T> {
-        let probes = of_kind(&self.events, job::unstable::links::PROBED);
-        let links = probes.filter_map(|probe| probe["links"].as_array()).flatten();
+        let links = probed_links(&self.events);
         links.filter_map(|it| Some((link(&it["nodes"][0], &it["nodes"][1]), pick(it)?))).collect()
     }
 
@@ -308,12 +307,13 @@ pub(super) fn hopeless_wait(events: &[Value]) -> Option<&str> {
     failed_links(events).next().and(slow["warning"].as_str())
 }
 
-fn failed_links(events: &[Value]) -> impl Iterator<Item = &Value> {
+fn probed_links(events: &[Value]) -> impl Iterator<Item = &Value> {
     let probes = of_kind(events, job::unstable::links::PROBED);
-    probes
-        .filter_map(|probe| probe["links"].as_array())
-        .flatten()
-        .filter(|it| it["error"].is_string())
+    probes.filter_map(|probe| probe["links"].as_array()).flatten()
+}
+
+fn failed_links(events: &[Value]) -> impl Iterator<Item = &Value> {
+    probed_links(events).filter(|it| it["error"].is_string())
 }
 
 fn kernel_finding(KernelCheck { required, fused, warning }: &KernelCheck) -> Finding {

@@ -59,7 +59,8 @@ impl Aborting {
                 is_freeing: AtomicBool::new(false),
             };
             let run = move || {
-                let (began, is_probe) = (Instant::now(), abort.context.is_probe);
+                let began = Instant::now();
+                let is_probe = abort.context.is_probe;
                 abort.run(&sender);
                 drop(abort);
                 if !is_probe {
