@@ -23,9 +23,8 @@ pub use prepare::PrepareArgs;
 
 const START_HERE: &str = "\
 Start here:
-  elastic init    writes starter jobs, and prints the commands that run them
-  elastic finetune HuggingFaceTB/SmolLM2-135M-Instruct --data alpaca.json \\
-    --sft.examples_per_step 16 --train.lr_warmup_steps 5
+  elastic init demo --finetune    writes a fine-tune, and prints the command that runs it
+  elastic init demo               writes a pretraining job and a Python script
 
 `elastic COMMAND --help` describes a command.";
 

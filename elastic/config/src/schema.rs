@@ -139,7 +139,7 @@ schema! {
         /// learning rate and the batch size.
         reconfigure: bool = false, Anything, Node;
         /// Version of the engine's arithmetic. If unset, the one that the job began with, or 2 for
-        /// a new job. 1 is the slower one of 0.3.0.
+        /// a new job.
         revision: Option<u32> = None, Integers(1, 2), Job added;
         /// Python script that calls elastic.fit. `elastic run train.py` sets it.
         script: Option<String> = None, NonEmpty, Node;
@@ -333,8 +333,8 @@ schema! {
         /// Convert records as LitGPT does for this dataset, if training.dataset_reader is at least
         /// 4. --data Deita and LongForm set it.
         litgpt_records: Option<LitgptRecords> = None, Anything, Node added;
-        /// For a model that the engine lacks, compute the loss in tiles. false rounds as 0.5.0
-        /// does. By default, only new jobs use tiles.
+        /// For a model that the engine lacks, compute the loss in tiles. This changes the
+        /// rounding, so only new jobs do by default.
         tiled_loss: Option<bool> = None, Anything, Node added;
     }
     /// Low-rank adapters (LoRA) over frozen weights.

@@ -164,14 +164,14 @@ pub(super) fn run(folder: &Path, mut args: StarterArgs) -> Result<Exit, ExitErro
     let (mut files, commands) = match (&args.finetune, &args.trainer) {
         (Some(model), _) => (
             vec![("finetune.toml", finetune_file(model, data.as_deref()))],
-            "train on this machine's GPUs, or without the last flag on its CPU:\n  \
+            "train on this machine's GPUs; if it has none, leave out the last flag:\n  \
              elastic run --standalone 1 --nproc-per-node auto finetune.toml --elastic.device cuda\n\
              to estimate its time and cost on spot GPUs, with a machine's price for an hour:\n  \
              elastic plan finetune.toml --instance-type g6e.xlarge --nodes 1:2 --price DOLLARS",
         ),
         (_, Some(model)) => (
             vec![("train.py", args.script(model, data.as_deref(), folder))],
-            "train on this machine's GPUs, or without the last flag on its CPU:\n  \
+            "train on this machine's GPUs; if it has none, leave out the last flag:\n  \
              elastic run --standalone 1 --nproc-per-node auto train.py --elastic.device cuda\n\
              it trains all weights; for LoRA, add `-- --lora_r 8`\n\
              to estimate its cost on spot GPUs, with a machine's price for an hour:\n  \
@@ -185,7 +185,8 @@ pub(super) fn run(folder: &Path, mut args: StarterArgs) -> Result<Exit, ExitErro
             ],
             "run one of:\n  \
              elastic run --standalone 4 job.toml    # a Llama on the built-in engine\n  \
-             elastic run --standalone 4 train.py    # a PyTorch module; needs the Python package",
+             elastic run --standalone 4 train.py    # a PyTorch module; needs the Python package\n\
+             on a machine with one to three GPUs, add --elastic.device cpu",
         ),
     };
     if args.data.is_none() && (args.finetune.is_some() || args.trainer.is_some()) {
