@@ -13,7 +13,12 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  test:
+  check:
+    name: ${{ matrix.part }}
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [lint, test]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
@@ -34,6 +39,6 @@ jobs:
             /cache/source
             /cache/target
             /cache/tools
-          key: build-${{ hashFiles('Cargo.lock', 'Cargo.toml') }}
-          restore-keys: build-
-      - run: .ci/run
+          key: ${{ matrix.part }}-${{ hashFiles('Cargo.lock', 'Cargo.toml') }}
+          restore-keys: ${{ matrix.part }}-
+      - run: .ci/run ${{ matrix.part }}
