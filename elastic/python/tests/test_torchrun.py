@@ -7,6 +7,9 @@ import socket
 from pathlib import Path
 
 import pytest
+import torch
+import transformers
+from commands import AUTO, write_model
 from harness import ELASTIC, EXAMPLES, PYTHON, Process, free_port
 
 TORCHRUN = [ELASTIC, "torchrun"]
@@ -364,3 +367,46 @@ def test_campaign_scripts_survive_the_loss_of_the_first_node(
     first.kill()
     steps = re.findall(r"step (\d+) on 2 ranks", "".join(node.finish() for node in others))
     assert (steps[0], steps[-1]) == ("20", "300")
+
+
+# The second save waits for the kill, so that the job cannot finish before it.
+HELD = """
+import os, runpy, sys, time
+import torch.distributed.checkpoint as dcp
+
+def save(state, checkpoint_id, save=dcp.save):
+    while not checkpoint_id.endswith("/2") and not os.path.exists("killed"):
+        time.sleep(0.05)
+    save(state, checkpoint_id=checkpoint_id)
+
+dcp.save = save
+runpy.run_path(sys.argv.pop(1), run_name="__main__")
+"""
+
+
+def test_the_tensor_parallel_example_loses_a_node_and_matches_one_process() -> None:
+    model = write_model()
+    Path("held.py").write_text(HELD)
+    example = [EXAMPLES / "torchrun_tensor_parallel.py", "model", "--steps=4", "--save-every=2"]
+    flags = ["--nnodes=1:2", "--nproc-per-node=2", "--rdzv-conf=last_call_timeout=3600"]
+    group = Group(*flags, "held.py", *example)
+    nodes = [group.first(), group.add()]
+    nodes[0].until(lambda: any("saved step 2 on 2 nodes" in node.output() for node in nodes))
+    nodes[1].child.kill()
+    # The killed node's ranks must not finish that save.
+    nodes[0].until(lambda: "lost node" in nodes[0].output())
+    Path("killed").touch()
+    output = nodes[0].finish()
+    assert "saved step 4 on 1 nodes" in output and "saved step 2 on 1 nodes" not in output
+
+    tokenizer = transformers.AutoTokenizer.from_pretrained("model")
+    optimizer = torch.optim.AdamW(model.parameters(), lr=2e-5)
+    for step in range(1, 5):
+        texts = [f"{n:05} + {n:05} = {2 * n:05}" for n in range(12 * step, 12 * step + 12)]
+        ids = tokenizer(texts, return_tensors="pt").input_ids
+        model(ids, labels=ids).loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    # A tenth of one update.
+    trained = AUTO.from_pretrained("out").state_dict()
+    torch.testing.assert_close(trained, model.state_dict(), rtol=0, atol=2e-6)
