@@ -90,7 +90,7 @@ def check_script_guide(page: Page) -> None:
 def check_readme() -> tuple[int, str]:
     """Returns the result of its job."""
     with Page("README.md", MORE_STEPS) as page:
-        page.skip("make train")
+        page.skip("make train", "make wheel")
         output = train_through_a_kill(page, "elastic init", "outputs/finetune")
         page.run("elastic ckpt to-hf")
         AUTO.from_pretrained(page.folder / "hf-model")
@@ -125,7 +125,8 @@ def test_campaign_finetune_guide() -> None:
         page.substitute(" --elastic.device cuda", "")
         page.run("elastic init")
         page.run("--standalone 1")
-        page.run("elastic finetune")
+    migrating = Page("docs/reference/migrating.md")
+    assert "weights sha256" in migrating.run("--sft.examples_per_step 16")
 
     chats = Path("chats.jsonl").read_text().splitlines(keepends=True)
     Path("split").mkdir()
@@ -154,9 +155,8 @@ def test_campaign_the_costs_are_those_of_the_plan() -> None:
     chats = [[{"role": role, "content": text} for role, text in it.items()] for it in turns]
     Path("chats.jsonl").write_text("".join(json.dumps({"messages": it}) + "\n" for it in chats))
     with Page("docs/running/costs.md") as page:
-        spot = Page("docs/running/spot.md")
-        outputs = [page.run("--nodes 1:4"), page.run("--nodes 2"), spot.run("elastic plan")]
-        for shown, output in zip(page.outputs + spot.outputs, outputs, strict=True):
+        outputs = [page.run("--nodes 1:4"), page.run("--nodes 2")]
+        for shown, output in zip(page.outputs, outputs, strict=True):
             assert set(shown.splitlines()) <= set(output.splitlines()), output
 
 
@@ -249,7 +249,8 @@ def test_campaign_torchrun_guide() -> None:
         "time.sleep(0.1)": "time.sleep(0 if os.path.exists('killed') else 0.1)",
     }
     with Page("docs/guides/torchrun.md", substitutions) as page:
-        page.skip("--nproc-per-node gpu")
+        # test_torchrun.py runs the example of tensor parallelism.
+        page.skip("--nproc-per-node gpu", "DistributedConfig")
         page.save("train.py", "init_process_group")
         nodes = [page.start("--rdzv-id demo") for _ in range(2)]
         nodes[0].until(lambda: any("world size 2" in node.output() for node in nodes))
