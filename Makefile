@@ -33,6 +33,8 @@ T ?=
 BASE ?= HEAD
 # 1: `make test` runs `make lint-code` beside the tests.
 LINT ?=
+# 1: `make docs` also documents the crates.
+RUST ?=
 # How long `make soak` runs campaigns.
 MINUTES ?= 10
 $(if $(SLICE),$(warning SLICE has no effect: use make soak MINUTES=N))
@@ -85,6 +87,7 @@ help:
 	@echo "make fuzz-smoke   the same inputs as ever and some new ones, 30 s"
 	@echo "make venv    make the PyTorch environment in $(VENV)"
 	@echo "make docs    build the manual as a site in target/site, and check its links"
+	@echo "make docs RUST=1   the same, and the crates with their private items in target/doc"
 	@echo "make lint-code   rustfmt, clippy, rustdoc, ruff, mypy and actionlint, as in CI"
 	@echo "make lint    the same, then licences"
 	@echo "make clean   remove what was built; what was fetched stays"
@@ -205,8 +208,13 @@ lint: lint-code
 	@if cargo deny --version >/dev/null 2>&1; then cargo deny check bans licenses sources; \
 	else echo "lint: cargo-deny is not installed, licences are not checked"; fi
 
-docs:
+docs: $(if $(filter 1,$(RUST)),rustdoc)
 	@scripts/docs.sh $(CARGO_TARGET_DIR)/site
+
+.PHONY: rustdoc
+rustdoc: setup
+	@scripts/rustdoc.sh
+	@echo "docs: to read the crates, start at $(CARGO_TARGET_DIR)/doc/job/index.html"
 
 clean:
 	cargo clean

@@ -9,7 +9,7 @@ cargo fmt --all --check || failed=1
 # This also compiles the fixtures of the released API.
 cargo clippy --release --workspace --all-targets --keep-going -- --deny warnings || failed=1
 "$VENV/bin/python" -B chaos-tests/released/api/added.py || failed=1
-RUSTDOCFLAGS="--deny warnings" cargo doc --release --workspace --no-deps --keep-going || failed=1
+scripts/rustdoc.sh || failed=1
 export RUFF_NO_CACHE=true
 "$VENV/bin/ruff" check || failed=1
 "$VENV/bin/ruff" format --check || failed=1

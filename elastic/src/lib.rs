@@ -1,8 +1,8 @@
 //! The `elastic` command as a library: configuration, command line, and tools
 //! that work without libtorch, so that it starts everywhere at once.
 //!
-//! Start with [`config`] for what a job is, [`cli`] for what can be asked, and
-//! [`command`] for how it is done.
+//! Start with [`::config::schema`] for what a job is, [`command::line`] for what can be asked, and
+//! [`command`] for how it is done. [`config`] and [`cli`] are the frozen, stable views of the first two.
 
 pub mod chat;
 pub mod cli;

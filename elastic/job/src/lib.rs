@@ -6,18 +6,19 @@
 //!
 //! # Where to start
 //!
-//! A job is one replicated value, [`state::JobState`]. It changes only by
-//! [`command::Command`]s, which the control group orders, and each change is told
-//! as [`command::Event`]s. Nodes send a [`report::NodeReport`] with every beat;
-//! the leader puts the newest ones into a [`planner::View`], and
-//! [`planner::decide`] says which commands to propose and why. It wraps `next_decision`, which
-//! the leader calls:
+//! A job is one replicated value, [`unstable::JobState`]. It changes only by
+//! [`unstable::Command`]s, which the control group orders, and each change is told as
+//! [`unstable::Event`]s. Nodes send an [`unstable::Heartbeat`]. The [`unstable::Leader`] puts the
+//! newest ones into a [`unstable::View`], and [`planner::next_decision`] says which commands to
+//! propose and why:
 //!
 //! ```text
-//!  reports ──► View ──► planner::decide ──► commands ──► JobState::apply ──► events
-//!                            ▲                                │
-//!                            └────────────── state ◄──────────┘
+//!  heartbeats ──► View ──► next_decision ──► commands ──► JobState::apply ──► events
+//!                               ▲                              │
+//!                               └──────────── state ◄──────────┘
 //! ```
+//!
+//! These items are hidden or private: `make docs RUST=1` documents them.
 //!
 //! Read in this order:
 //!
@@ -26,28 +27,28 @@
 //!    go on from). [`shares`] says which rank computes which micro-batch (DATA-2),
 //!    [`mesh`] how ranks are arranged, [`pipeline`] what a pipeline computes when.
 //! 3. [`report`]: what nodes and their workers say; positions of a rank (ST-1).
-//! 4. [`state`]: the facts, and [`state::JobState::is_official`], the one rule that
+//! 4. [`state`]: the facts, and [`unstable::JobState::is_official`], the one rule that
 //!    tells committed history from attempts (GN-5, HEAL-1).
 //! 5. [`planner`]: the decisions: membership (LS-2), plans (GN-1), seals (GN-3,
 //!    GN-4), checkpoints (LG-2), the end (ST-4).
 //! 6. [`leader`]: what a leading node keeps between two decisions (LS-1).
 //! 7. [`incident`]: where the wall time went (OBS-1).
 //!
-//! Beside these: [`message`] is what processes tell each other, [`codec`] its
-//! bytes, [`entry`] what the log carries, [`supervised`] what an agent knows of its workers, [`admission`] who may
+//! Beside these: [`vocabulary`] has what processes tell each other and what the log carries,
+//! [`codec`] its bytes, [`supervised`] what an agent knows of its workers, [`admission`] who may
 //! join, [`replicated`] what a control group can replicate, [`voters`] who votes in
-//! it, [`reforming`] and [`witness`] who may go on without it, [`timeouts`] every
+//! it, [`quorum`] who may go on without it, [`timeouts`] every
 //! limit out of one budget, [`spec`] what is fixed at founding, [`model`] the shapes
 //! of models, [`recompute`] what their blocks keep, [`estimate`] what a mesh costs, and
 //! [`tokens`] the dataset's files.
 //!
-//! The state, commands, events and messages named here are the released ones. The product runs on
-//! those in the `unstable` module, where new ones go. Why something ended is a
-//! [`failure::FailureKind`].
+//! Why something ended is a [`failure::FailureKind`].
 //!
-//! # Example
+//! # The stable API
 //!
-//! A node's first beat makes it a member:
+//! [`state::JobState`], [`command`], [`message`], [`planner::View`] and [`planner::decide`] are
+//! frozen, for programs that use this crate. They convert to the types above, and the product does
+//! not run on them. Here a node's first heartbeat makes it a member:
 //!
 //! ```
 //! use std::{collections::BTreeMap, time::Duration};

@@ -2,10 +2,10 @@
 //! proposal at a time, and makes Raft's membership follow the live nodes. Its state is not
 //! replicated: a new leader rebuilds it from heartbeats.
 //!
-//! A [`Leader`] does no I/O. Its agent, real or simulated, passes in messages and the time, and
+//! A [`live::Leader`] does no I/O. Its agent, real or simulated, passes in messages and the time, and
 //! performs the results.
 //!
-//! The product runs on the `Leader` of the `unstable` module, which this one adapts.
+//! [`Leader`] adapts it for the stable API, and is frozen.
 
 mod checkpoints;
 mod control_group;

@@ -2,7 +2,7 @@
 //! what it has heard. Level-triggered: the same inputs give the same commands
 //! until the state reflects them, so a new leader needs no memory of the old.
 //!
-//! `next_decision` asks in this order, each question with the answers so far taken as
+//! [`next_decision`] asks in this order, each question with the answers so far taken as
 //! facts: who is gone and who has come (`membership`), who does not fit
 //! (`agreement`), who cannot write (`writers`), may the group be formed again (`reforming`), whose fault is
 //! a worker's error (`worker_errors`), is the job over (`ending`), does a new

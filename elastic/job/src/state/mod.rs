@@ -4,8 +4,8 @@
 //! A command that does not fit the state (a late one, a duplicate, one from a
 //! deposed leader) changes nothing and yields no event.
 //!
-//! [`JobState`] and [`Node`] are frozen for compatibility. The product runs on the types of the
-//! same names in the `unstable` module, which can grow.
+//! The product runs on [`live::JobState`] and [`node::Node`], which can grow. [`JobState`] and
+//! [`Node`] are their frozen counterparts in the stable API.
 
 mod checkpoints;
 mod crash_loop;
