@@ -24,6 +24,7 @@ const EXTENSION: &str = concat!(
     r#""left_out":[{"node":"n1","incarnation":1,"worker":2}],"#,
     r#""origin":{"members":["n1"],"waited":{"secs":1,"nanos":0},"unsaved":{"secs":2,"nanos":0}},"#,
     r#""shards":2,"plan_cause":"faster_layout","layout_changes":[9],"sealed_mesh":MESH,"#,
+    r#""last_mesh":{"ranks":[{"node":"n1","incarnation":1,"worker":2}],"layout":MESH},"#,
     r#""sealed_to_save":true,"non_writers":{"nodes":{"n1":"e"},"handed_over":true},"#,
     r#""preempted":{"n1":1}}"#,
 );
