@@ -9,7 +9,7 @@ from pathlib import Path
 from rust_syntax import Json
 
 # Of these, only what another crate re-exports is promised.
-INTERNAL = {"appender", "bench", "common", "config", "hub", "prepare"}
+INTERNAL = {"appender", "bench", "common", "config", "hub", "prepare", "script_export"}
 # These are internal too. Their items are known by their paths in the crate that re-exports them.
 HOMES = {"job_types": "job", "layouts": "job"}
 HERE = Path(__file__).resolve().parent

@@ -44,7 +44,6 @@ mod remote_weights;
 mod resolve;
 pub mod schema;
 mod script;
-pub mod script_result;
 mod script_sizes;
 mod skips;
 mod source;
@@ -85,7 +84,7 @@ pub use script::{applies_to_scripts, fold_arguments, python, python_module};
 pub use script_sizes::ScriptSizes;
 pub use source::{Keys, split_arguments};
 pub use startup::Start;
-pub use trainer_script::Fallback;
+pub use trainer_script::{Fallback, RESULT_FOLDER};
 pub use value::Field;
 
 impl Config {

@@ -60,6 +60,9 @@ const ARGUMENTS_IF_SET: [(&str, &str); 5] = [
     ("sft.tiled_loss", "tiled_loss"),
 ];
 
+/// The folder, beside the checkpoints, in which the script saves its result.
+pub const RESULT_FOLDER: &str = "final";
+
 /// Keys of which the script implements only some values.
 const CHOICES: [(&str, &[&str]); 10] = [
     ("activation_checkpoint.mode", &["none", "full", "auto"]),
@@ -107,7 +110,7 @@ impl Config {
         let staging = if self.uses_lora() { ".adapter-upload" } else { ".model-upload" };
         match dcp::storage::is_url(&checkpoints) {
             true => Path::new(&self.job.dump_folder).join(staging),
-            false => checkpoints.join(super::script_result::FOLDER),
+            false => checkpoints.join(RESULT_FOLDER),
         }
     }
 }

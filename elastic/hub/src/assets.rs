@@ -128,3 +128,11 @@ fn list(dir: &Dir) -> Result<Vec<String>, dcp::Error> {
     names.retain(|name| is_asset(name));
     Ok(names)
 }
+
+/// Sorts the file `last` to the end: on an object store, its presence marks a complete export.
+#[must_use]
+pub fn with_last(files: Assets, last: &str) -> Vec<(String, Vec<u8>)> {
+    let mut files = Vec::from_iter(files);
+    files.sort_by_key(|(name, _)| name == last);
+    files
+}

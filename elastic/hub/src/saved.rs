@@ -222,6 +222,13 @@ impl Found {
     }
 }
 
+/// Whether a key of a training checkpoint belongs to the model.
+#[must_use]
+pub fn is_model_key(fqn: &str) -> bool {
+    let others = ["optimizer.", "optim.", "lr_scheduler.", "dataloader.", "train_state."];
+    !others.iter().any(|other| fqn.starts_with(other))
+}
+
 #[cfg(test)]
 mod tests {
     use dcp::folder::{Record, next_seq, stage_name};

@@ -95,6 +95,12 @@ impl Names {
     }
 }
 
+/// Whether an export leaves a tensor in its dtype: rounding the expert bias would change the routing.
+#[must_use]
+pub fn keeps_its_dtype(name: &str) -> bool {
+    name.ends_with(".e_score_correction_bias")
+}
+
 /// The warning for an export of load-balancing biases, if the family's format has none.
 pub fn lost_bias_warning(family: &Family) -> Option<String> {
     let mut names = family.hugging_face.layer_tensors.iter().flat_map(|row| row.1);

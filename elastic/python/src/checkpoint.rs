@@ -3,9 +3,9 @@
 use std::{collections::BTreeSet, path::Path};
 
 use actors::worker::Snapshot;
-use config::script_result::{DESCRIPTION, OMITTED};
 use dcp::{Dtype, Region, Value};
 use job::{Step, failure::FailureKind};
+use script_export::{DESCRIPTION, OMITTED};
 use shards::{
     Buffer, Checked,
     save::{self, Piece},

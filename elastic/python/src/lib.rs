@@ -38,8 +38,9 @@ use actors::{
     worker::{Factory, Settings, Start, Trainer},
 };
 use common::error::describe;
-use config::{Config, script_result::Description};
+use config::Config;
 use pyo3::{exceptions::PyValueError, prelude::*};
+use script_export::Description;
 
 use replica::{Calls, Replica};
 

@@ -239,9 +239,8 @@ impl Model {
         let usual = largest.map(|it| it.1);
         for (tensor, _) in &mut tensors {
             let own = self.dtypes.get(&tensor.fqn).copied();
-            // Rounding the expert bias would change the routing.
             let is_cast = is_float(own.unwrap_or(tensor.dtype))
-                && !tensor.fqn.ends_with(".e_score_correction_bias");
+                && !crate::weights::keeps_its_dtype(&tensor.fqn);
             let wanted = if is_cast { dtype.or(own).or(usual) } else { own };
             tensor.dtype = wanted.unwrap_or(tensor.dtype);
         }

@@ -9,7 +9,7 @@ use job::model::Moe;
 
 use super::{
     Error, FILE_BYTES, Selected, convert::dtype, found, hugging_face::Model, is_checkpoint,
-    is_model,
+    is_model_key,
 };
 use crate::cli::ExportDtype;
 
@@ -55,7 +55,8 @@ pub(super) fn run(args: &AverageArgs, progress: Progress<'_>) -> Result<Report, 
     }
     actors::open_files::raise_limit();
     let models = paths.iter().map(|path| Model::open(path)).collect::<Result<Vec<_>, _>>()?;
-    let parts = models.iter().map(|model| Selected { source: &*model.weights, keep: &is_model });
+    let parts =
+        models.iter().map(|model| Selected { source: &*model.weights, keep: &is_model_key });
     let parts = Vec::from_iter(parts);
     let weights = args.weights.iter().copied().chain(std::iter::repeat(1.0));
     let mean = average(&Vec::from_iter(weights.zip(parts.iter().map(|it| it as &dyn Source))))?;

@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use common::print::{bytes, counted, grouped};
-use config::script_result::OMITTED;
 use dcp::convert::{
     self, Difference, Report, Source, TorchFile, cast, diff, to_dcp, to_safetensors, to_torch,
 };
 use dcp::value::shown;
 use dcp::{Checkpoint, Dtype};
+use script_export::OMITTED;
 
 use crate::cli::{CkptCommand, ExportDtype};
 use crate::command::{fail, print};

@@ -20,7 +20,7 @@ use super::{
     Error, FILE_BYTES, Lines, Selected,
     convert::{dtype, opened},
     hugging_face::{Model, NO_FLAGS, ToLitgptArgs, to_hf, to_litgpt},
-    is_model, lora, newest,
+    is_model_key, lora, newest,
 };
 use crate::{
     cli::{HfModel, ToHfArgs},
@@ -169,7 +169,7 @@ fn ensure(
                 Format::Dcp => Box::new(opened(&source)?),
                 _ => Model::open(&source)?.weights,
             };
-            let model = Selected { source: &*whole, keep: &is_model };
+            let model = Selected { source: &*whole, keep: &is_model_key };
             to_dcp(&cast(&model, export_dtype.map(dtype)), &target, 1, progress)?
         }
     };

@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
 use common::error::describe;
-use config::{Config, Field, chat::add_litgpt_style, script_result::with_last};
+use config::{Config, Field, chat::add_litgpt_style};
 use dcp::convert::{
     self, Progress, Report, Source, Views, cast, to_dcp_with, to_safetensors_folder,
 };
+use hub::assets::with_last;
 use hub::{
     CONFIG_FILE, Files,
     assets::{self, Assets},
@@ -24,7 +25,7 @@ use job::model::{Family, Moe, Shape, hugging_face::Pretrained};
 use super::{
     Error, Selected,
     convert::{chosen, dtype, opened},
-    is_model, newest, whole as absolute_path,
+    is_model_key, newest, whole as absolute_path,
 };
 use crate::{
     cli::{ExportDtype, FromHfArgs, HfModel, ToHfArgs},
@@ -129,7 +130,7 @@ impl Model {
             *file = hub::pretty(&config);
         }
         let names = names(&shape, given)?;
-        let stored = Selected { source: &*self.weights, keep: &is_model };
+        let stored = Selected { source: &*self.weights, keep: &is_model_key };
         let model: &dyn Source = match torchtitan::is_fused(&stored) {
             true => &torchtitan::split(&stored, &names).map_err(about(&self.path))?,
             false => &stored,
@@ -164,9 +165,7 @@ pub(super) fn with_hf_names<T>(
         kept.retain(|fqn| !Moe::is_balance_bias(fqn));
     }
     let renamed = names.export(&kept)?;
-    // Rounding the expert bias would change the routing.
-    let cast = cast(&renamed, export_dtype.map(dtype))
-        .except(|fqn| fqn.ends_with(".e_score_correction_bias"));
+    let cast = cast(&renamed, export_dtype.map(dtype)).except(weights::keeps_its_dtype);
     write(&cast)
 }
 

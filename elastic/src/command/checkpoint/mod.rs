@@ -30,9 +30,9 @@ use crate::exit::Exit;
 use bar::Bar;
 
 pub(super) use bar::Lines;
-pub(super) use config::script_result::is_model;
 pub(crate) use export::export_patiently;
 pub(super) use export::locked;
+pub(super) use hub::saved::is_model_key;
 pub(super) use lora::has_adapters;
 pub(super) use rehearsal::rehearse_export;
 pub(super) use saved::newest;

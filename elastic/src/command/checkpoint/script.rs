@@ -1,16 +1,14 @@
-//! The commands for the results of scripts, which [`config::script_result`] writes.
+//! The commands for the results of scripts, which the crate [`script_export`] writes.
 
 use std::path::{Path, PathBuf};
 
-use config::{
-    Config,
-    script_result::{self, Description, FOLDER, Target},
-};
+use config::{Config, RESULT_FOLDER};
 use dcp::{
     Checkpoint, Dir, Folder,
     convert::{Progress, Report},
 };
 use hub::{CONFIG_FILE, saved::Saved};
+use script_export::{Description, Target};
 
 use super::{
     Error,
@@ -64,7 +62,7 @@ pub(super) fn to_hf(args: &ToHfArgs, progress: Progress<'_>) -> Result<Option<Re
     if !hub::peft::is_adapter(&folder) || config.is_none() && !is_movable {
         return Ok(None);
     }
-    match script_result::merge(&folder, &target, progress) {
+    match script_export::merge(&folder, &target, progress) {
         // The engine's merge can also resize or untie the embedding of a family that it knows.
         Err(error) if config.is_some_and(|config| hub::name(&config).is_ok()) => {
             let why = error.root_cause();
@@ -99,6 +97,6 @@ fn finished_result(job: &Path) -> Option<PathBuf> {
     let job = actors::unstable::previous_job(&Folder::look(Dir::at(&folder).ok()?))?;
     let is_script =
         serde_json::from_str(&job.config).is_ok_and(|it: Config| it.is_trainer_script());
-    let result = folder.join(FOLDER);
+    let result = folder.join(RESULT_FOLDER);
     (is_script && job.finished.is_some() && hub::weights::is_model(&result)).then_some(result)
 }

@@ -8,7 +8,7 @@ use actors::{
 };
 use common::error::describe;
 use common::print::quoted;
-use config::{Config, script_result};
+use config::{Config, RESULT_FOLDER};
 use job::{
     NodeId, Step,
     failure::FailureKind,
@@ -165,7 +165,7 @@ pub(super) fn leave_result(config: &Config, has_checkpoint: bool) -> Exit {
     let Ok(mut export) = leave_weights(config) else { return Exit::Failed };
     if config.is_trainer_script() {
         // The package's own fine-tuning script has saved its model here.
-        let folder = config.checkpoint_folder().join(script_result::FOLDER);
+        let folder = config.checkpoint_folder().join(RESULT_FOLDER);
         let files = dcp::Dir::at(&folder).and_then(|dir| dir.list());
         if has_checkpoint && files.is_ok_and(|files| files.is_empty()) {
             let advice = "to write it again, train one more step";

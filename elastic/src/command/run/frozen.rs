@@ -21,7 +21,7 @@ use super::{
 use crate::{
     command::{
         bytes,
-        checkpoint::{Selected, has_adapters, is_model},
+        checkpoint::{Selected, has_adapters, is_model_key},
     },
     console,
 };
@@ -96,7 +96,7 @@ pub(super) fn store(
         }
         return write(config, &theirs, continues, folder).map(|()| true);
     }
-    let model = Selected { source, keep: &is_model };
+    let model = Selected { source, keep: &is_model_key };
     write(config, &model, continues, folder)?;
     if let Some(warning) = untrained_tokens(config, &model) {
         console::err(&format!("elastic: warning: {warning}"));

@@ -25,7 +25,7 @@ use job::model::{Declaration, Outline};
 
 use super::{fresh, frozen};
 use crate::{
-    command::checkpoint::{FILE_BYTES, Lines, Selected, has_adapters, is_model, locked},
+    command::checkpoint::{FILE_BYTES, Lines, Selected, has_adapters, is_model_key, locked},
     console,
 };
 
@@ -402,7 +402,7 @@ fn stage(config: &Config, source: &dyn Source, folder: &Folder) -> Result<Commit
 
 /// Whether a new job takes this key of its initial checkpoint.
 fn is_loaded(config: &Config, key: &str) -> bool {
-    is_model(key) || config.loads_part(key.split('.').next().unwrap_or_default())
+    is_model_key(key) || config.loads_part(key.split('.').next().unwrap_or_default())
 }
 
 /// Checks the parts that are wanted, and returns their step.
@@ -443,7 +443,7 @@ fn check_model(tensors: &[Tensor], config: &Config) -> Result<()> {
 
 /// The model's tensors are those of the outline.
 pub(super) fn check(tensors: &[Tensor], outline: &Outline) -> Result<()> {
-    let model = tensors.iter().filter(|tensor| is_model(&tensor.fqn));
+    let model = tensors.iter().filter(|tensor| is_model_key(&tensor.fqn));
     let mut given: BTreeMap<&str, &[u64]> =
         model.map(|tensor| (tensor.fqn.as_str(), tensor.shape.as_slice())).collect();
     for Declaration { name, shape, tied, .. } in outline.parameters() {

@@ -1,6 +1,6 @@
 """Describes a model of transformers or PEFT, so that `elastic ckpt` can export its checkpoints.
 
-`Description` in `script_result.rs` documents the fields.
+`Description` in the crate `script-export` documents the fields.
 """
 
 import json
