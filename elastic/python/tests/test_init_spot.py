@@ -11,7 +11,7 @@ import pytest
 from commands import hub_double, printed, write_model, write_records
 from harness import ELASTIC, ROOT, Process
 
-WHEEL = "elastic_train-0.5.0-cp310-abi3-manylinux_2_28_x86_64.whl"
+WHEEL = "elastic_train-0.6.0-cp310-abi3-manylinux_2_28_x86_64.whl"
 COMMAND = (
     f"init fleet --spot aws --job job.toml --wheel {WHEEL} --zone us-east-1a "
     "--instance-type g6.xlarge --checkpoint.folder s3://bucket/run --elastic.max_nodes 2"
@@ -39,7 +39,7 @@ COMMAND = (
         ("aws", "aws --email me", "expected an address"),
         ("g6.xlarge", "g9.xlarge", "add --gpu NAME"),
         ("2_28", "2_39", "AWS Lambda needs"),
-        ("0.5.0", "0.0.0", "that you installed"),
+        ("0.6.0", "0.0.0", "that you installed"),
         ("aws", "aws --training.dataset_path /missing", 'cannot copy training.dataset_path "/m'),
         ("aws", "aws --include /bin/sh", "would not exist on the nodes"),
         ("aws", "aws --job.dump_folder out", "remove --job.dump_folder"),

@@ -17,7 +17,7 @@ from fleet import write_program
 from harness import ROOT, free_port
 from test_spot_page import MockMetadata, alerts  # noqa: F401
 
-WHEEL = "elastic_train-0.5.0-cp310-abi3-manylinux_2_28_x86_64.whl"
+WHEEL = "elastic_train-0.6.0-cp310-abi3-manylinux_2_28_x86_64.whl"
 # A test double of the AWS CLI, whose only keys are those of a profile.
 AWS = """case "$1 $2" in
 "s3api get-bucket-location") echo None ;;
