@@ -28,6 +28,10 @@ args = parser.parse_args()
 
 # Each start may have another number of nodes.
 per_node = int(os.environ["LOCAL_WORLD_SIZE"])
+if per_node < 2:
+    parser.error(
+        "tensor parallelism needs two or more processes on each node: see --nproc-per-node"
+    )
 nodes = int(os.environ["WORLD_SIZE"]) // per_node
 node = int(os.environ["RANK"]) // per_node
 layout = DistributedConfig(tp_size=per_node, fsdp_size=nodes)
@@ -40,7 +44,10 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=2e-5, foreach=False)
 
 # DCP writes `.metadata` last, and loads a checkpoint into any layout.
 saved = [int(file.parent.name) for file in Path("checkpoints").glob("*/.metadata")]
-done = max(saved, default=0)
+# On a network file system, the ranks may see different listings.
+newest = torch.tensor(max(saved, default=0), device=model.device)
+dist.broadcast(newest, src=0)
+done = int(newest)
 if done:
     weights, moments = get_state_dict(model, optimizer)
     dcp.load({"model": weights, "optimizer": moments}, checkpoint_id=f"checkpoints/{done}")
@@ -49,8 +56,9 @@ if done:
 for step in range(done + 1, args.steps + 1):
     # The ranks of a node need the same samples.
     numbers = range(step * BATCH, (step + 1) * BATCH)[node::nodes]
-    texts = [f"{n:05} + {n:05} = {2 * n:05}" for n in numbers]
-    ids = tokenizer(texts, return_tensors="pt").input_ids.to(model.device)
+    texts = [f"{n} + {n} = {2 * n}. " * 8 for n in numbers]
+    batch = tokenizer(texts, max_length=32, truncation=True, return_tensors="pt")
+    ids = batch.input_ids.to(model.device)
     loss = model(ids, labels=ids).loss
     loss.backward()
     optimizer.step()
@@ -59,7 +67,9 @@ for step in range(done + 1, args.steps + 1):
         weights, moments = get_state_dict(model, optimizer)
         dcp.save({"model": weights, "optimizer": moments}, checkpoint_id=f"checkpoints/{step}")
         if dist.get_rank() == 0:
-            shutil.rmtree(f"checkpoints/{step - args.save_every}", ignore_errors=True)
+            for folder in Path("checkpoints").iterdir():
+                if int(folder.name) < step:
+                    shutil.rmtree(folder)
             print(f"saved step {step} on {nodes} nodes: loss {loss.item():.5f}", flush=True)
 
 model.save_pretrained("out")

@@ -402,8 +402,8 @@ def test_the_tensor_parallel_example_loses_a_node_and_matches_one_process() -> N
     tokenizer = transformers.AutoTokenizer.from_pretrained("model")
     optimizer = torch.optim.AdamW(model.parameters(), lr=2e-5)
     for step in range(1, 5):
-        texts = [f"{n:05} + {n:05} = {2 * n:05}" for n in range(12 * step, 12 * step + 12)]
-        ids = tokenizer(texts, return_tensors="pt").input_ids
+        texts = [f"{n} + {n} = {2 * n}. " * 8 for n in range(12 * step, 12 * step + 12)]
+        ids = tokenizer(texts, max_length=32, truncation=True, return_tensors="pt").input_ids
         model(ids, labels=ids).loss.backward()
         optimizer.step()
         optimizer.zero_grad()
