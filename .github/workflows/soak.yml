@@ -43,6 +43,8 @@ jobs:
           path: /cache/campaigns.tsv
           key: campaigns-${{ github.run_id }}-${{ github.run_attempt }}
           restore-keys: campaigns-
+      # Campaigns install MinIO and llama.cpp with it, and are skipped otherwise.
+      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run soak
       - if: ${{ !cancelled() }}
         uses: actions/cache/save@v4
