@@ -406,8 +406,8 @@ schema! {
     lr_scheduler: LrScheduler {
         /// Number of linear warmup steps.
         warmup_steps: u64 = 200, Integers(0, MAX), Identity;
-        /// Length of the schedule; training.steps if unset. Set it to keep the schedule when
-        /// training.steps changes later.
+        /// Length of the schedule; training.steps if unset. If set, training.steps can be raised
+        /// only up to it.
         total_steps: Option<u64> = None, Integers(1, MAX), Identity;
         /// Fraction of the schedule spent decaying. If unset, the decay starts right after the
         /// warmup.
