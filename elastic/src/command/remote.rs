@@ -183,7 +183,7 @@ impl RemoteArgs {
 
     fn token(&self, dump: &Path) -> Result<JoinToken> {
         let text = self.token.clone().or_else(|| fs::read_to_string(dump.join("token")).ok());
-        let missing = "a request from another machine needs the join token: pass --token or set \
+        let missing = "a request to its nodes needs the join token: pass --token or set \
                        ELASTIC_TOKEN";
         Ok(text.context(missing)?.parse()?)
     }
