@@ -16,7 +16,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from transformers import AutoModelForCausalLM, AutoTokenizer
-from transformers.distributed import DistributedConfig
+from transformers.distributed import DistributedConfig  # type: ignore[attr-defined]
 
 BATCH = 12  # One to four nodes get equal shares.
 
@@ -50,7 +50,8 @@ dist.broadcast(newest, src=0)
 done = int(newest)
 if done:
     weights, moments = get_state_dict(model, optimizer)
-    dcp.load({"model": weights, "optimizer": moments}, checkpoint_id=f"checkpoints/{done}")
+    state = {"model": weights, "optimizer": moments}
+    dcp.load(state, checkpoint_id=f"checkpoints/{done}")  # type: ignore[attr-defined]
     set_state_dict(model, optimizer, model_state_dict=weights, optim_state_dict=moments)
 
 for step in range(done + 1, args.steps + 1):
@@ -65,7 +66,8 @@ for step in range(done + 1, args.steps + 1):
     optimizer.zero_grad()
     if step % args.save_every == 0:
         weights, moments = get_state_dict(model, optimizer)
-        dcp.save({"model": weights, "optimizer": moments}, checkpoint_id=f"checkpoints/{step}")
+        state = {"model": weights, "optimizer": moments}
+        dcp.save(state, checkpoint_id=f"checkpoints/{step}")  # type: ignore[attr-defined]
         if dist.get_rank() == 0:
             for folder in Path("checkpoints").iterdir():
                 if int(folder.name) < step:
