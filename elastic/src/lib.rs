@@ -1,7 +1,7 @@
 //! The `elastic` command as a library: configuration, command line, and tools
 //! that work without libtorch, so that it starts everywhere at once.
 //!
-//! Start with [`::config::schema`] for what a job is, [`command::line`] for what can be asked, and
+//! Start with [`::config::schema`] for what a job is, `command::line` for what can be asked, and
 //! [`command`] for how it is done. [`config`] and [`cli`] are the frozen, stable views of the first two.
 
 pub mod chat;

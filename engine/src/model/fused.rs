@@ -14,7 +14,7 @@ use crate::{
 
 /// Causal attention of queries `[batch, time, heads, head_dim]` to keys and values, of
 /// which several heads may share one. What [`suits`] may have `angles`, by which queries and
-/// keys are turned before ([`Rotations::angles`]).
+/// keys are turned before ([`super::rope::Rotations::angles`]).
 pub(super) fn attention(
     query: &Tensor,
     key: &Tensor,

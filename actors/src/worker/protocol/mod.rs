@@ -123,7 +123,7 @@ pub struct Protocol {
     /// The running write and its plan, until it is cancelled.
     upload: Option<(SaveId, Arc<Plan>)>,
     unwritten_percent: u32,
-    /// The count of the latest [`Input::Unwritten`].
+    /// The count of the latest [`io::Input::Unwritten`].
     write_count: u64,
     /// The latest write failed and will be retried, so it has not been reported as a failed save.
     interrupted: bool,

@@ -31,7 +31,7 @@ use patience::Missing;
 /// The longest wait for an absent rank, in step timeouts.
 pub(super) const MAX_WAIT: u32 = 10;
 
-/// [`Absences::durations`] after `elapsed`. Trying a broken link again does not restart its wait.
+/// `Absences::durations` after `elapsed`. Trying a broken link again does not restart its wait.
 pub(crate) fn advance(
     state: &JobState,
     view: &View,

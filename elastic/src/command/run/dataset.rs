@@ -38,7 +38,7 @@ pub(super) fn prepare(resolved: &mut Resolved, standalone: Option<u32>) -> Resul
     Ok(())
 }
 
-/// [`prepare`], without the report on examples that were already in the cache.
+/// [`prepare()`], without the report on examples that were already in the cache.
 pub(super) fn prepare_quietly(
     resolved: &mut Resolved,
     standalone: Option<u32>,
@@ -49,7 +49,7 @@ pub(super) fn prepare_quietly(
     prepare_for(resolved, &start, standalone)
 }
 
-/// [`prepare`], for a given `start`.
+/// [`prepare()`], for a given `start`.
 pub(super) fn prepare_for(
     resolved: &mut Resolved,
     start: &Start,

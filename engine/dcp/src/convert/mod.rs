@@ -9,7 +9,7 @@
 //! | [`TorchFile`]: `torch.save(state_dict)` | [`to_torch`]: `torch.load(weights_only=True)` reads it |
 //! | [`hugging_face::to_hf`], [`hugging_face::from_hf`]: the other names | [`to_safetensors`], [`to_safetensors_folder`] |
 //! | [`litgpt`]: LitGPT's names | [`to_torch_folder`]: with other files beside it |
-//! | [`cast`]: another type; [`average`]: the mean of several | [`diff`]: what differs; [`digests`]: of every tensor |
+//! | [`cast()`]: another type; [`average()`]: the mean of several | [`diff()`]: what differs; [`digests`]: of every tensor |
 //!
 //! A target appears under its name when it is complete.
 //!

@@ -6,7 +6,7 @@
 //! way: there is no second copy of the state.
 //!
 //! [`ShardWriter`] writes one file, [`save`] those of a rank with several
-//! threads, [`assign`] decides which of many ranks writes what all of them
+//! threads, [`assign()`] decides which of many ranks writes what all of them
 //! have, and [`write_metadata`] merges what they wrote into the index.
 
 mod assign;

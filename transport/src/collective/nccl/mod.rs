@@ -1,7 +1,7 @@
 //! Tensors on GPUs, through NCCL.
 //!
 //! A [`Gpu`] is opened once in a process, and makes an [`NcclMesh`] out of each
-//! generation's [`HostMesh`](super::HostMesh). That is one [`Communicator`](super::Communicator)
+//! generation's [`HostMesh`]. That is one [`Communicator`](super::Communicator)
 //! for both kinds of memory: views of a GPU go through NCCL, votes and small data of
 //! the host go where they always went.
 //!
@@ -28,7 +28,7 @@
 //! - No NCCL call blocks, except the abort. A watchdog looks for aborts, deadlines and
 //!   asynchronous errors, and any failure aborts all communicators together (GN-2,
 //!   `registry`). The process can then connect again. Only an abort that cannot stop the
-//!   kernels gives [`Error::Stuck`](super::Error::Stuck) (`aborting`).
+//!   kernels gives [`Error::Stuck`] (`aborting`).
 //!
 //! Absent on purpose: retries, communicators that outlive a failure, and registered buffers,
 //! which NCCL requires of all ranks or none.
