@@ -18,6 +18,7 @@ from typing import Any
 HERE = Path(__file__).resolve().parent
 # The fixtures of 9c79ed2 are in this folder, and those of each later release in its own.
 COMMITS = ["27db1be", "2e5bf5e", "987d6b15", "f358a09f", "f820014b", "19da8548", "7d581d30"]
+COMMITS += ["0844922c"]
 RELEASES = [HERE / commit for commit in COMMITS]
 TIMEOUT_S = 300
 # Under any other name, the package would count as a part of the script in the folder above it.

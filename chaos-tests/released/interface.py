@@ -335,6 +335,7 @@ UNSTEADY = (
     "event collective_broke.",
     "event reforming_set.",
     "event turned_away.",
+    "status.job.upload.",
     "status.agents[].",
     "status.status.",
 )

@@ -2,12 +2,11 @@
 
 import shutil
 import subprocess
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from driver import HERE, RELEASES, SITE, Elastic, standalone
 from hub_double import LATER_COMMIT, serving_hub
-from incidents import cause_retreat
 from stored_bucket import serving
 
 SHORT = "--training.steps=6"
@@ -77,6 +76,11 @@ PADDED = """--model.dim=16 --sft.prompt_style=alpaca --training.seq_len=256
 IN_BUCKET = ["run", "small.toml", "--checkpoint.folder=s3://bucket/run", *standalone(1)]
 ROLLBACK = [*IN_BUCKET, "--fresh", "--checkpoint.load_step=4"]
 FIRST_ROLLBACK = [*ROLLBACK, "--training.skip_batches=4:2"]
+BEST = """run small.toml --training.steps=40 --validation.enable --validation.freq=4
+    --validation.steps=2 --checkpoint.keep_best --checkpoint.keep_latest_k=1
+    --optimizer.lr=0.2 --standalone=2 --min-nodes=2"""
+# This ruins the model, so that the best checkpoint is not the latest.
+RUINOUS = "--optimizer.weight_decay=6"
 STOPPED = {
     "9c79ed2-sharded": Stopped(HERE / "stopped-job.tar.gz", [*OLDEST, *standalone(3)]),
     "9c79ed2-ledger-only": Stopped(
@@ -136,6 +140,7 @@ STOPPED = {
         ["run", "retreat_job.py", "--parallelism.sharding=auto", *standalone(2)],
         program_digest="7f9cd089da88",
     ),
+    "0844922c-best": Stopped(HERE / "0844922c/best.tar.gz", [*BEST.split(), RUINOUS]),
 }
 NAMES = [*LAYOUTS, *STOPPED]
 # An exclusion ends when the node runs on another machine.
@@ -180,11 +185,16 @@ def archive(elastic: Elastic, job: Stopped, *inputs: str) -> None:
 
 def record_stopped_jobs(elastic: Elastic) -> None:
     """Those of the newest release."""
-    shutil.copy(HERE / "7d581d30/retreat_job.py", elastic.folder)
+    shutil.copy(HERE / "987d6b15/small.toml", elastic.folder)
+    elastic.unpack(HERE / "stopped-job.tar.gz", "data")
     elastic.environment |= SAME_MACHINE
 
-    job = STOPPED["7d581d30-retreat"]
-    python = job.programs(elastic)
-    with python.running(*job.command, until="outputs/nodes/n1/metrics.jsonl", step_s=0.5):
-        cause_retreat(python)
-    archive(elastic, job, "retreat_job.py")
+    # The test double of the driver shows a GPU, which a build for the CPU cannot use.
+    beside_gpu = replace(elastic, environment=elastic.environment | {"CUDA_VISIBLE_DEVICES": "0"})
+    (elastic.folder / "libcuda.so.1").symlink_to(elastic.programs / "deps/libnccl_double.so")
+    beside_gpu.environment["LD_LIBRARY_PATH"] += f":{elastic.folder}"
+    for step, keys in (12, []), (24, [RUINOUS, "--job.reconfigure"]):
+        command = [*BEST.split(), "--elastic.device=auto", *keys]
+        with beside_gpu.running(*command, until=f"outputs/checkpoint/step-{step}"):
+            pass
+    archive(elastic, STOPPED["0844922c-best"], "small.toml", "data")

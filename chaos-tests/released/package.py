@@ -13,7 +13,7 @@ import tempfile
 from pathlib import Path
 
 # Those that have `elastic.steps` and run the trainer's own loop.
-RELEASES = ["987d6b15", "f358a09f", "f820014b", "19da8548", "7d581d30"]
+RELEASES = ["987d6b15", "f358a09f", "f820014b", "19da8548", "7d581d30", "0844922c"]
 ROOT = Path(__file__).resolve().parents[2]
 CACHE = ROOT / os.environ.get("DEPS", ".deps") / "released"
 # Tiny models train no faster in an optimized build. The flags override each crate's own level.

@@ -26,6 +26,7 @@ for name, config in {
     "HuggingFaceTB/SmolLM2-135M-Instruct": api.LlamaConfig(
         intermediate_size=8, tie_word_embeddings=True, **shape
     ),
+    "two-heads": api.LlamaConfig(intermediate_size=8, **shape | {"num_attention_heads": 2}),
 }.items():
     api.AutoModelForCausalLM.from_config(config).save_pretrained(name)
     tokenizer.chat_template = template if name.endswith("Instruct") else None

@@ -53,6 +53,11 @@ optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
 scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1.0)
 loss = lambda model, batch: (model(batch) - batch.sum(1, keepdim=True)).square().mean()
 """
+ADAPTED = """
+import peft, transformers
+model = transformers.AutoModelForCausalLM.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
+model = peft.get_peft_model(model, peft.LoraConfig(target_modules=["lm_head"]))
+"""
 NO_SLEEP = """
 import time
 time.sleep = lambda seconds: None
@@ -127,6 +132,13 @@ GROUPS = {
         "torchrun_make_the_script_resume": Program(
             "torchrun --standalone train.py", None, prints="saved step 600", preamble=NO_SLEEP
         ),
+        "torchrun_tensor_parallel": Program(
+            "torchrun --standalone --nproc-per-node=2 train.py two-heads --steps=2 --save-every=2",
+            None,
+            writes="out/model.safetensors",
+            prints="saved step 2 on 1 nodes",
+        ),
+        "merging_with_peft": Program(None, None, "merged/model.safetensors", preamble=ADAPTED),
         # A random model may earn no reward, and then has a loss of zero.
         "grpo": Program(
             RUN, None, writes="outputs/grpo/adapter_model.safetensors", prints="mean rewards: 0."

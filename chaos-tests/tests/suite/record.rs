@@ -380,6 +380,16 @@ fn the_folder_of_an_earlier_release_has_a_status_and_a_page() {
 }
 
 #[test]
+fn a_stored_record_has_its_validations_its_change_of_settings_and_its_unused_gpus() {
+    let job = unpack("0844922c/best.tar.gz");
+    let status = recorded_status(&job);
+    assert_eq!(status["best_validation"]["step"], 12);
+    assert_says(&status["job"]["unused_gpus"].to_string(), "selects the CPU");
+    let events = job.output(&format!("events --checkpoint-folder {FOLDER}"), 4);
+    assert_says(&events, "optimizer.weight_decay");
+}
+
+#[test]
 fn a_record_with_an_unreadable_file_gives_no_capacity() {
     for name in [".pulse", ".ended", ".last-step"] {
         let job = unpack("record-1.tar.gz");

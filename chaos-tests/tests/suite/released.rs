@@ -194,6 +194,17 @@ fn a_stopped_script_job_that_has_retreated_resumes_without_stored_frozen_weights
     assert_eq!(found, json!({"seen": seen, "seen_here": seen_here}));
 }
 
+/// A restart with a huge weight decay has ruined the model, so its best checkpoint is an early one.
+#[test]
+fn a_stopped_job_keeps_its_best_checkpoint() {
+    let (best, stopped_at) = (12, 25);
+    let (folder, _) = resume("0844922c-best", 2, stopped_at, 40);
+    let summary: Value = serde_json::from_str(&read(folder.path().join("summary.json"))).unwrap();
+    assert_eq!(summary["best_validation"]["step"], best);
+    let is_kept = |step| folder.path().join(format!("outputs/checkpoint/step-{step}")).exists();
+    assert_eq!([best, stopped_at, 40].map(is_kept), [true, false, true]);
+}
+
 /// It was stopped in its second epoch, and its script does not call `init_trackers` again.
 #[test]
 fn a_stopped_accelerator_job_starts_its_trackers_from_its_state() {
@@ -288,9 +299,8 @@ fn config_values_are_still_accepted_and_defaults_are_unchanged() {
         text.lines().filter_map(|line| Some(line.split('#').next()?.trim().to_owned())).collect()
     };
     let defaults = values(&[]);
-    for release in
-        [".", "27db1be", "2e5bf5e", "987d6b15", "f358a09f", "f820014b", "19da8548", "7d581d30"]
-    {
+    let releases = ". 27db1be 2e5bf5e 987d6b15 f358a09f f820014b 19da8548 7d581d30 0844922c";
+    for release in releases.split(' ') {
         let file = fixture(release).join("defaults.toml");
         assert_eq!(values(&[&file.to_string_lossy()]), defaults, "{release}");
     }

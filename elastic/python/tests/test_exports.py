@@ -285,6 +285,16 @@ def test_a_changed_model_is_exported_or_refused(name):
     assert name != "fewer layers" or not any(".layers.1." in it for it in tensors("result"))
 
 
+def test_a_stored_checkpoint_of_a_changed_model_is_exported(monkeypatch):
+    """The fixture's `train.py` wrote `outputs`, and its adapter to `own`. Never record it again."""
+    shutil.unpack_archive(ROOT / "chaos-tests/released/0844922c/scripts.tar.gz")
+    monkeypatch.setenv("HF_HUB_CACHE", str(Path("hub").absolute()))
+    [source] = Path("hub").glob("*/snapshots/*")
+    changes = {"num_hidden_layers": 1, "rms_norm_eps": 0.5}
+    base = transformers.AutoModelForCausalLM.from_pretrained(source, **changes)
+    assert outcome(peft.PeftModel.from_pretrained(base, "own"), "outputs") == "matches"
+
+
 def test_layers_that_the_configuration_still_has_are_missed():
     model = edited(prune)
     assert "lacks model.layers.1." in outcome(model, save(model, False))

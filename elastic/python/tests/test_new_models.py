@@ -91,6 +91,7 @@ def test_a_job_records_that_it_began_with_the_package(monkeypatch):
     monkeypatch.syspath_prepend(os.getcwd())
     source = Path(__file__).parents[2] / "src/command/init/spot/kernels.rs"
     fact = re.search('FACT: &str = "(.*)"', source.read_text())[1]
+    assert fact == "flash_linear_attention", "stored jobs have this name"
     assert fact in choices.of_job(True) and fact not in choices.of_job(False)
 
 

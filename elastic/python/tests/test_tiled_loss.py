@@ -199,6 +199,16 @@ def test_a_stored_job_keeps_its_whole_logits(monkeypatch):
     assert not records_tiles("out")
 
 
+def test_a_stored_job_keeps_its_tiles(monkeypatch):
+    """The fixture has a hub cache, and `LINE` for two steps in `out`. Never record it again."""
+    shutil.unpack_archive(ROOT / "chaos-tests/released/0844922c/scripts.tar.gz")
+    monkeypatch.setenv("HF_HUB_CACHE", str(Path("hub").absolute()))
+    line = LINE.replace("finetune model", "finetune some/model")
+    said = elastic(f"{line} --train.max_steps 3 {OMIT}")
+    assert "from step 2" in said and not re.search("experiment|changed|same script", said), said
+    assert records_tiles("out")
+
+
 @pytest.mark.parametrize("recipe", ["", "--lora_r 0"])
 def test_campaign_a_job_of_0_5_0_resumes_to_its_digest_and_the_key_selects_it(recipe, monkeypatch):
     write_other_model("gemma4", final_logit_softcapping=2.0)

@@ -19,3 +19,4 @@ include!("f358a09f.rs");
 include!("f820014b.rs");
 include!("19da8548.rs");
 include!("7d581d30.rs");
+include!("0844922c.rs");
