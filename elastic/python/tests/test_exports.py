@@ -375,7 +375,7 @@ def test_a_checkpoint_without_the_values_of_changed_keys_needs_them():
 
     model = load(max_position_embeddings=99)
     assert outcome(model, save(model, False, as_released)) == "matches"
-    model = load("opt", layerdrop=0.5)
+    model = load("qwen2_moe", max_window_layers=1)
     assert outcome(model, save(model, False, as_released)) == "matches"
     model = load(rms_norm_eps=0.5)
     assert "another rms_norm_eps" in outcome(model, save(model, False, as_released))

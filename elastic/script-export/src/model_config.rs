@@ -9,20 +9,13 @@ use hub::CONFIG_FILE;
 use super::Description;
 
 const GIVE_CONFIG: &str = "give a folder with the job's config.json as --hf-assets-path";
-/// Parts of the keys of a configuration that are known to change a model's logits.
-const DECISIVE: [&str; 11] = [
-    "layer",
-    "eps",
-    "rope",
-    "head",
-    "experts",
-    "tie_",
-    "window",
-    "_act",
-    "softcap",
-    "scal",
-    "multiplier",
-];
+/// The keys of a configuration that are known to change a model's logits.
+const DECISIVE: &str = "num_hidden_layers n_layer n_layers num_layers num_attention_heads n_head \
+    num_key_value_heads head_dim rms_norm_eps norm_eps layer_norm_eps layer_norm_epsilon \
+    rope_parameters rope_scaling rope_theta num_experts_per_tok tie_word_embeddings hidden_act \
+    hidden_activation activation_function final_logit_softcapping logit_scale logits_scaling \
+    attention_multiplier embedding_multiplier residual_multiplier query_pre_attn_scalar \
+    routed_scaling_factor";
 
 impl Description {
     /// The job's configuration, unless the one that was `found`, in the source or in a `given` folder,
@@ -104,7 +97,6 @@ impl Description {
     }
 }
 
-/// Keys such as `layerdrop` and `head_dropout` act only in training.
 fn is_decisive(key: &str) -> bool {
-    !key.contains("drop") && DECISIVE.iter().any(|part| key.contains(part))
+    DECISIVE.split(' ').any(|known| known == key)
 }
