@@ -43,7 +43,7 @@ model = AutoModelForCausalLM.from_pretrained(
 optimizer = torch.optim.AdamW(model.parameters(), lr=2e-5, foreach=False)
 
 # DCP writes `.metadata` last, and loads a checkpoint into any layout.
-saved = [int(file.parent.name) for file in Path("checkpoints").glob("*/.metadata")]
+saved = [int(file.parent.name) for file in Path("checkpoints").glob("[0-9]*/.metadata")]
 # On a network file system, the ranks may see different listings.
 newest = torch.tensor(max(saved, default=0), device=model.device)
 dist.broadcast(newest, src=0)
@@ -60,7 +60,8 @@ for step in range(done + 1, args.steps + 1):
     texts = [f"{n} + {n} = {2 * n}. " * 8 for n in numbers]
     batch = tokenizer(texts, max_length=32, truncation=True, return_tensors="pt")
     ids = batch.input_ids.to(model.device)
-    loss = model(ids, labels=ids).loss
+    with torch.autocast("cuda", torch.bfloat16, enabled=ids.is_cuda):
+        loss = model(ids, labels=ids).loss
     loss.backward()
     optimizer.step()
     optimizer.zero_grad()
@@ -69,9 +70,9 @@ for step in range(done + 1, args.steps + 1):
         state = {"model": weights, "optimizer": moments}
         dcp.save(state, checkpoint_id=f"checkpoints/{step}")  # type: ignore[attr-defined]
         if dist.get_rank() == 0:
-            for folder in Path("checkpoints").iterdir():
+            for folder in Path("checkpoints").glob("[0-9]*"):
                 if int(folder.name) < step:
-                    shutil.rmtree(folder)
+                    shutil.rmtree(folder, ignore_errors=True)
             print(f"saved step {step} on {nodes} nodes: loss {loss.item():.5f}", flush=True)
 
 model.save_pretrained("out")
