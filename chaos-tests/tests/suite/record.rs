@@ -385,8 +385,12 @@ fn a_stored_record_has_its_validations_its_change_of_settings_and_its_unused_gpu
     let status = recorded_status(&job);
     assert_eq!(status["best_validation"]["step"], 12);
     assert_says(&status["job"]["unused_gpus"].to_string(), "selects the CPU");
-    let events = job.output(&format!("events --checkpoint-folder {FOLDER}"), 4);
+    let events = job.output(&format!("events --checkpoint-folder {FOLDER}"), 0);
     assert_says(&events, "optimizer.weight_decay");
+    // This field is null in the fixture, whose validation data has not changed.
+    let stored: job::unstable::record::Validations =
+        serde_json::from_value(json!({"earlier": 8})).unwrap();
+    assert_eq!(stored.earlier_best(), Some(job::Step(8)));
 }
 
 #[test]

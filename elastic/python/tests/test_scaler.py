@@ -151,3 +151,20 @@ def test_a_fleet_that_has_stopped_renting_still_replaces_a_lost_exporter(cloud):
     cloud.preempt(MAX_NODES - 1)
     cloud.run(1)
     assert cloud.desired == 1 and cloud.state()["ended"] is None
+
+
+STATE_OF_0_5_0 = """{"node_hours": 7, "ended": null, "stopping_since": null,
+    "nodes": [], "needs_final_run": true, "lost_node_at_end": false,
+    "progress": [20, false], "stalled_minutes": 0, "silent_minutes": 0, "failed_nodes": 0}"""
+
+
+@pytest.mark.parametrize(
+    "added", [{}, {"ranks": 32, "refused_nodes": 8, "stopped_renting": WHY}], ids=["0.5.0", "0.6.0"]
+)
+def test_a_stored_state_keeps_its_node_hours_and_its_stop(cloud, added):
+    stored = json.loads(STATE_OF_0_5_0) | added
+    stored |= {key: cloud.state()[key] for key in ("launch", "updated_at")}
+    cloud.objects["run/state.json"] = json.dumps(stored)
+    cloud.run(1)
+    assert cloud.state()["node_hours"] == pytest.approx(7 + MAX_NODES / 60)
+    assert cloud.state()["stopped_renting"] == added.get("stopped_renting")
