@@ -43,7 +43,8 @@ model = AutoModelForCausalLM.from_pretrained(
 optimizer = torch.optim.AdamW(model.parameters(), lr=2e-5, foreach=False)
 
 # DCP writes `.metadata` last, and loads a checkpoint into any layout.
-saved = [int(file.parent.name) for file in Path("checkpoints").glob("[0-9]*/.metadata")]
+complete = [file.parent.name for file in Path("checkpoints").glob("*/.metadata")]
+saved = [int(name) for name in complete if name.isdecimal()]
 # On a network file system, the ranks may see different listings.
 newest = torch.tensor(max(saved, default=0), device=model.device)
 dist.broadcast(newest, src=0)
@@ -70,8 +71,8 @@ for step in range(done + 1, args.steps + 1):
         state = {"model": weights, "optimizer": moments}
         dcp.save(state, checkpoint_id=f"checkpoints/{step}")  # type: ignore[attr-defined]
         if dist.get_rank() == 0:
-            for folder in Path("checkpoints").glob("[0-9]*"):
-                if int(folder.name) < step:
+            for folder in Path("checkpoints").iterdir():
+                if folder.name.isdecimal() and int(folder.name) < step:
                     shutil.rmtree(folder, ignore_errors=True)
             print(f"saved step {step} on {nodes} nodes: loss {loss.item():.5f}", flush=True)
 

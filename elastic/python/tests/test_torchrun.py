@@ -387,7 +387,8 @@ runpy.run_path(sys.argv.pop(1), run_name="__main__")
 def test_the_tensor_parallel_example_loses_a_node_and_matches_one_process() -> None:
     model = write_model()
     Path("held.py").write_text(HELD)
-    Path("checkpoints/best").mkdir(parents=True)
+    Path("checkpoints/1.bak").mkdir(parents=True)
+    Path("checkpoints/1.bak/.metadata").touch()
     example = [EXAMPLES / "torchrun_tensor_parallel.py", "model", "--steps=4", "--save-every=2"]
     flags = ["--nnodes=1:2", "--nproc-per-node=2", "--rdzv-conf=last_call_timeout=3600"]
     group = Group(*flags, "held.py", *example)
