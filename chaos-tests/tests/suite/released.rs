@@ -202,7 +202,7 @@ fn a_stopped_job_keeps_its_best_checkpoint() {
     let summary: Value = serde_json::from_str(&read(folder.path().join("summary.json"))).unwrap();
     assert_eq!(summary["best_validation"]["step"], best);
     let is_kept = |step| folder.path().join(format!("outputs/checkpoint/step-{step}")).exists();
-    assert!(is_kept(best) && is_kept(40));
+    assert!(is_kept(best) && !is_kept(stopped_at - 1) && is_kept(40));
 }
 
 /// It was stopped in its second epoch, and its script does not call `init_trackers` again.
