@@ -234,7 +234,9 @@ def test_campaign_a_job_of_0_5_0_resumes_to_its_digest_and_the_key_selects_it(re
 @pytest.mark.parametrize("recipe", ["", "--lora_r 0 --precision bf16-mixed", "--quantize bnb.nf4"])
 def test_campaign_several_tiles_keep_the_digest_in_rounds_and_through_a_kill(recipe, monkeypatch):
     """This vocabulary gives tiles of 64 positions."""
-    write_other_model("olmo2", vocab_size=270_000, hidden_size=16, tie_word_embeddings=True)
+    sizes = {"vocab_size": 270_000, "hidden_size": 16}
+    # The padding token's row is zero, so LoRA would warn if the loss had that token.
+    write_other_model("olmo2", tie_word_embeddings=True, pad_token_id=256, **sizes)
     records = [{"instruction": str(n), "output": "a" * (60 + n)} for n in range(20)]
     Path("data.jsonl").write_text("\n".join(map(json.dumps, records)))
     line = f"{TUNE} {recipe} {QUICK} --train.max_steps 3"
