@@ -380,10 +380,6 @@ def test_a_checkpoint_without_the_values_of_changed_keys_needs_them():
     command = [ELASTIC, "ckpt", "to-hf", "step-1", "again"]
     said = subprocess.run(command, capture_output=True, text=True, check=True).stderr
     assert "warning: the job had another max_window_layers" in said
-    shutil.rmtree("model")
-    (source := build("gpt2")).save_pretrained("model")
-    model = type(source).from_pretrained("model", scale_attn_weights=False)
-    assert "another scale_attn_weights" in outcome(model, save(model, False, as_released))
     model = load(rms_norm_eps=0.5)
     assert "another rms_norm_eps" in outcome(model, save(model, False, as_released))
     model.config.save_pretrained("own")

@@ -15,8 +15,7 @@ const DECISIVE: &str = "num_hidden_layers n_layer n_layers num_layers num_attent
     rope_parameters rope_scaling rope_theta num_experts_per_tok tie_word_embeddings hidden_act \
     hidden_activation activation_function final_logit_softcapping logit_scale logits_scaling \
     attention_multiplier embedding_multiplier residual_multiplier query_pre_attn_scalar \
-    routed_scaling_factor attn_logit_softcapping scale_attn_weights layer_types no_rope_layers \
-    scale_attn_by_inverse_layer_idx do_layer_norm_before";
+    routed_scaling_factor";
 
 impl Description {
     /// The job's configuration, unless the one that was `found`, in the source or in a `given` folder,
