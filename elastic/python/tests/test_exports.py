@@ -375,13 +375,16 @@ def test_a_checkpoint_without_the_values_of_changed_keys_needs_them():
 
     model = load(max_position_embeddings=99)
     assert outcome(model, save(model, False, as_released)) == "matches"
-    model = load("qwen2_moe", max_window_layers=1)
-    assert outcome(model, save(model, False, as_released)) == "matches"
-    command = [ELASTIC, "ckpt", "to-hf", "step-1", "again"]
+    # The layers have copied this value, but 0.5.0 listed the key all the same.
+    model = load()
+    model.config.rms_norm_eps = 0.5
+    path = save(model, False, lambda it: as_released(it) | {"changed": ["rms_norm_eps"]})
+    assert outcome(model, path) == "matches"
+    command = [ELASTIC, "ckpt", "to-hf", path, "again"]
     said = subprocess.run(command, capture_output=True, text=True, check=True).stderr
-    assert "warning: the job had another max_window_layers" in said
-    model = load(rms_norm_eps=0.5)
-    assert "another rms_norm_eps" in outcome(model, save(model, False, as_released))
+    assert "warning: the job had another rms_norm_eps" in said
+    model = load(num_hidden_layers=1)
+    assert "another num_hidden_layers" in outcome(model, save(model, False, as_released))
     model.config.save_pretrained("own")
     assert outcome(model, "step-1", "--hf-assets-path own") == "matches"
 

@@ -9,13 +9,10 @@ use hub::CONFIG_FILE;
 use super::Description;
 
 const GIVE_CONFIG: &str = "give a folder with the job's config.json as --hf-assets-path";
-/// The keys of a configuration that are known to change a model's logits.
+/// The keys that change a model's logits whenever a script sets them. Others, such as
+/// `rms_norm_eps`, have no effect once the layers are built.
 const DECISIVE: &str = "num_hidden_layers n_layer n_layers num_layers num_attention_heads n_head \
-    num_key_value_heads head_dim rms_norm_eps norm_eps layer_norm_eps layer_norm_epsilon \
-    rope_parameters rope_scaling rope_theta num_experts_per_tok tie_word_embeddings hidden_act \
-    hidden_activation activation_function final_logit_softcapping logit_scale logits_scaling \
-    attention_multiplier embedding_multiplier residual_multiplier query_pre_attn_scalar \
-    routed_scaling_factor";
+    num_key_value_heads head_dim final_logit_softcapping logits_scaling";
 
 impl Description {
     /// The job's configuration, unless the one that was `found`, in the source or in a `given` folder,
@@ -69,7 +66,7 @@ impl Description {
             .any(|key| text[key].as_u64().is_some_and(|count| Some(count) != self.layers))
     }
 
-    /// Refuses to go on without the job's configuration, if its changed `keys` may matter.
+    /// Refuses to go on without the job's configuration, if its changed `keys` are known to matter.
     fn check_unrecorded(&self, keys: &str, is_given: bool) -> Result<()> {
         if is_given {
             if !keys.is_empty() {
@@ -80,13 +77,15 @@ impl Description {
             }
         } else if !keys.is_empty() {
             let lost = format!(
-                "the job had another {keys} than its source, and has not recorded the value: \
-                 {GIVE_CONFIG}"
+                "the job had another {keys} than its source, and has not recorded the value"
             );
             // 0.5.0 recorded no values, and exported correctly despite a key without an effect.
-            let is_harmless = self.config.is_none() && !keys.split(", ").any(is_decisive);
-            ensure!(is_harmless, lost);
-            console::err(&format!("elastic: warning: {lost}"));
+            let may_be_right = self.config.is_none() && !keys.split(", ").any(is_decisive);
+            ensure!(may_be_right, "{lost}: {GIVE_CONFIG}");
+            console::err(&format!(
+                "elastic: warning: {lost}. If the script's value took effect, as one does in \
+                 from_pretrained(), the result is not the trained model: {GIVE_CONFIG}"
+            ));
         } else if self.config.is_some() {
             console::err(&format!(
                 "elastic: warning: the job could not read its source's config.json, which the result \
