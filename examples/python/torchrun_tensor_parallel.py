@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 from transformers.distributed import DistributedConfig  # type: ignore[attr-defined]
 
 BATCH = 12  # One to four nodes get equal shares.
@@ -32,6 +32,10 @@ if per_node < 2:
     parser.error(
         "tensor parallelism needs two or more processes on each node: see --nproc-per-node"
     )
+config = AutoConfig.from_pretrained(args.model).get_text_config()
+heads = getattr(config, "num_key_value_heads", None) or config.num_attention_heads
+if heads % per_node:
+    parser.error(f"--nproc-per-node is {per_node}, but must divide the model's {heads} KV heads")
 nodes = int(os.environ["WORLD_SIZE"]) // per_node
 node = int(os.environ["RANK"]) // per_node
 layout = DistributedConfig(tp_size=per_node, fsdp_size=nodes)

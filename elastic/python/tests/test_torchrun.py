@@ -412,3 +412,11 @@ def test_the_tensor_parallel_example_loses_a_node_and_matches_one_process() -> N
     # A tenth of one update.
     trained = AUTO.from_pretrained("out").state_dict()
     torch.testing.assert_close(trained, model.state_dict(), rtol=0, atol=2e-6)
+
+
+def test_the_tensor_parallel_example_refuses_to_split_a_head() -> None:
+    transformers.LlamaConfig(num_key_value_heads=1).save_pretrained("model")
+    example = Process(
+        PYTHON, EXAMPLES / "torchrun_tensor_parallel.py", "model", LOCAL_WORLD_SIZE="2"
+    )
+    assert "must divide the model's 1 KV heads" in example.finish(2)
