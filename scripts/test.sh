@@ -54,6 +54,11 @@ selected() {
     [ ${#packages[@]} = 0 ]
 }
 
+# Some mirrors of the hub ask for a timeout of years, which overflows in huggingface_hub's HTTP client.
+if [ "${HF_HUB_ETAG_TIMEOUT:-0}" -gt 86400 ]; then
+    export HF_HUB_ETAG_TIMEOUT=86400
+fi
+
 export PATH=$PATH:$(realpath -m "$DEPS")/tools/bin
 if ! cargo nextest --version >/dev/null 2>&1; then
     echo "test: installing cargo-nextest into $DEPS/tools"

@@ -63,7 +63,7 @@ def library(hub: Hub, scratch: Path) -> Any:
         NO_PROXY="127.0.0.1",
         USE_TORCH="0",
     )
-    for name in ("HF_HUB_CACHE", "HF_HUB_ETAG_TIMEOUT", "TRANSFORMERS_OFFLINE"):
+    for name in ("HF_HUB_CACHE", "TRANSFORMERS_OFFLINE"):
         os.environ.pop(name, None)
     import datasets
 
