@@ -504,7 +504,10 @@ def test_campaign_llama_cpp_converts_the_result_and_gives_its_answer(kind, recip
         elastic(f"ckpt to-hf out {(folder := 'merged')}")
     convert = [converter] if kind == "llama" else ["-c", WITH_QWEN_SPLITS, Path(converter).parent]
     Process(PYTHON, *convert, folder, "--outfile=model.gguf", "--outtype=f32").finish()
-    command = [program, "-m", "model.gguf", "--jinja", "--single-turn", "--prompt", "qq9"]
+    command = [program, "-m", "model.gguf", "--jinja", "--simple-io", "--special", "-p", "qq9"]
     command += ["--temp", "0", "--predict", "20", "--threads", "1", "--no-display-prompt"]
-    answer = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
-    assert answer.stdout.strip() == "yes [end of text]", answer.stdout + answer.stderr[-3000:]
+    # It drops the output that is still queued when it exits, so let it wait for a second turn.
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as chat:
+        answer = chat.stdout.readline()
+        chat.kill()
+    assert answer in (b"yes<|im_end|>\n", b"yes<|endoftext|>\n")
