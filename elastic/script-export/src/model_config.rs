@@ -9,8 +9,8 @@ use hub::CONFIG_FILE;
 use super::Description;
 
 const GIVE_CONFIG: &str = "give a folder with the job's config.json as --hf-assets-path";
-/// The keys that change a model's logits whenever a script sets them. Others, such as
-/// `rms_norm_eps`, have no effect once the layers are built.
+/// Keys whose change nearly always means another model. Scripts also set others, such as
+/// `rms_norm_eps`, after the layers have copied them.
 const DECISIVE: &str = "num_hidden_layers n_layer n_layers num_layers num_attention_heads n_head \
     num_key_value_heads head_dim final_logit_softcapping logits_scaling";
 
