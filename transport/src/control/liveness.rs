@@ -101,8 +101,11 @@ impl Liveness {
         }
         peers.retain(|store, (_, task)| !task.is_finished() || (self.has_link)(*store));
         let (dead, has_link) = (Arc::clone(&self.dead), Arc::clone(&self.has_link));
+        let shared = Arc::clone(&self.own);
         let task = tokio::spawn(async move {
-            if watch(addr, own, name(store, boot), || has_link(store)).await == Outcome::Dead {
+            let outcome = watch(addr, own, name(store, boot), || has_link(store)).await;
+            // An aborted task runs on until it next yields, and may find a later death before that.
+            if outcome == Outcome::Dead && shared.is_watching(store, boot) {
                 dead(store, boot);
             }
         });
@@ -117,6 +120,12 @@ impl Liveness {
         if let Some((_, task)) = self.own.peers().remove(&store) {
             task.abort();
         }
+    }
+
+    /// What `unwatch` does to a task that is running, and ends before it next yields.
+    #[cfg(test)]
+    pub(super) fn unwatch_without_abort(&self, store: StoreId) {
+        self.own.peers().remove(&store);
     }
 
     #[cfg(test)]
@@ -142,6 +151,10 @@ impl Own {
 
     fn peers(&self) -> MutexGuard<'_, HashMap<StoreId, (u64, AbortHandle)>> {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_watching(&self, store: StoreId, boot: u64) -> bool {
+        self.peers().get(&store).is_some_and(|(known, _)| *known == boot)
     }
 
     /// Waits until a process of this name has a link: its watcher may be faster

@@ -151,12 +151,14 @@ async fn another_process_on_the_port_is_not_a_death() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_ended_watch_is_silent() {
-    let (watcher, (listener, addr)) = (watcher(), listener());
-    watcher.liveness.watch(store(2), 5, addr);
-    let stream = accept(&listener, 5);
-    watcher.liveness.unwatch(store(2));
-    drop((stream, listener));
-    assert_eq!(watcher.hears(A_WHILE), None);
+    for unwatch in [Liveness::unwatch, Liveness::unwatch_without_abort] {
+        let (watcher, (listener, addr)) = (watcher(), listener());
+        watcher.liveness.watch(store(2), 5, addr);
+        let stream = accept(&listener, 5);
+        unwatch(&watcher.liveness, store(2));
+        drop((stream, listener));
+        assert_eq!(watcher.hears(A_WHILE), None);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
