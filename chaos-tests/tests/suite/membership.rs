@@ -12,7 +12,7 @@ use std::{
 
 use chaos_tests::fake;
 
-use crate::{SHORT_STEP_TIMEOUT, quiet};
+use crate::{SHORT_STEP_TIMEOUT, commands::assert_says, quiet};
 pub(crate) use nodes::{Nodes, addresses};
 
 /// After this, what a node showed as a fact it knows again when all are killed.
@@ -74,6 +74,7 @@ fn lg_3_the_founder_is_gone_for_good_and_a_node_joins() {
     assert_eq!(era, Some(0), "the others had a quorum");
     let digests = nodes.finish(&["n2", "n3", "n4"]);
     assert_eq!(&digests, quiet(), "TRAJ-1");
+    assert_says(&nodes.read("n3.out"), "node n2 prints the steps");
 }
 
 #[test]

@@ -77,8 +77,8 @@ pub(super) struct Printer {
     /// Whether this node is yet to warn of costly validation, and to check the checkpoints' disk.
     warns_of_validation: bool,
     checks_disk: bool,
-    /// Whether this node is yet to say that another one prints the steps.
-    points_to_steps: bool,
+    /// The node that holds rank 0, and so prints the steps.
+    steps_node: Option<NodeId>,
     was_admitted: bool,
 }
 
@@ -122,7 +122,7 @@ impl Printer {
                 warns_of_loss: role().prints_notes(),
                 warns_of_validation: true,
                 checks_disk: true,
-                points_to_steps: role().prints_notes(),
+                steps_node: None,
                 was_admitted: false,
             };
             runtime.block_on(printer.run(notices))
@@ -286,8 +286,9 @@ impl Printer {
             self.pace.on_sealed(state);
             self.wait = None;
             if let Some(first) = state.sealed_members.first()
+                && self.steps_node.replace(first.node.clone()).as_ref() != Some(&first.node)
                 && first.node != self.node
-                && std::mem::take(&mut self.points_to_steps)
+                && role().prints_notes()
             {
                 say(&format!(
                     "node {} prints the steps; `elastic status` shows them here",
