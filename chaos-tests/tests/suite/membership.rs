@@ -56,6 +56,7 @@ fn lg_3_the_founder_is_gone_for_good_and_a_node_joins() {
         let status = nodes.status("n2")?;
         (status["status"]["voters"].as_array()?.len() == 3).then_some(())
     });
+    nodes.settle(&["n1", "n2", "n3"]);
     nodes.kill_and_wait("n1");
     nodes.lose_store("n1");
     nodes.wait("a leader among the others", |nodes| {
