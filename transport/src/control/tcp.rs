@@ -37,17 +37,13 @@ fn refuse_self_connection(socket: &impl AsFd) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
-
     use super::*;
+    use crate::control::tests::closed_port;
 
     /// Linux picks the destination's port about once in 14,000 attempts.
     #[tokio::test]
     async fn a_closed_port_refuses_every_connection() {
-        // A client's port is closed, and no other test can listen there.
-        let server = TcpListener::bind("127.0.0.1:0").unwrap();
-        let client = TcpStream::connect(server.local_addr().unwrap()).unwrap();
-        let closed = client.local_addr().unwrap();
+        let (closed, (server, _client)) = closed_port();
         let timeout = Duration::from_secs(10);
         for _ in 0..40_000 {
             let error = connect(closed).await.unwrap_err();

@@ -227,11 +227,7 @@ async fn garbage_requests_are_refused() {
 /// Nobody, a process that is no member yet, and a member: TCP tells them apart.
 #[tokio::test]
 async fn whoever_hears_nothing_is_told_why() {
-    // A client's port refuses connections, and unlike a free one, no other test can take it.
-    let server = std::net::TcpListener::bind(loopback()).expect("a port");
-    let client = std::net::TcpStream::connect(server.local_addr().expect("an address"));
-    let client = client.expect("a connection");
-    let nobody = client.local_addr().expect("an address");
+    let (nobody, _sockets) = closed_port();
     let (starting, _events) = Control::bind(loopback(), None, Options::default()).expect("bound");
     let starting = starting.local_addr().expect("an address");
     let token = token(SECRET);

@@ -131,8 +131,7 @@ async fn an_ended_connection_alone_is_not_death() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refusal_alone_is_not_death() {
-    let (watcher, (listener, addr)) = (watcher(), listener());
-    drop(listener);
+    let (watcher, (addr, _sockets)) = (watcher(), closed_port());
     watcher.liveness.watch(store(2), 5, addr);
     assert_eq!(watcher.hears(A_WHILE), None, "it never answered there");
 }

@@ -53,6 +53,15 @@ fn loopback() -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, 0))
 }
 
+/// An address that refuses connections while the sockets are kept. It is a client's port, so unlike
+/// a free one, no other test can take it.
+pub(super) fn closed_port() -> (SocketAddr, (std::net::TcpListener, std::net::TcpStream)) {
+    let server = std::net::TcpListener::bind(loopback()).expect("a port");
+    let addr = server.local_addr().expect("an address");
+    let client = std::net::TcpStream::connect(addr).expect("a connection");
+    (client.local_addr().expect("an address"), (server, client))
+}
+
 /// The next release.
 fn newer() -> Options {
     Options { protocol: PROTOCOL + 1, ..Options::default() }
