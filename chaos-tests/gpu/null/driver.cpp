@@ -1,10 +1,14 @@
 // The CUDA driver, which the engine and libtorch's runtime-compiled kernels call, and NVML.
 
 #include <cstdio>
+#include <cstdlib>
 #include <cstring>
 #include <string>
 
 #include "null.h"
+
+// If it succeeds, elastic's checks of kernels expect zeros. NVIDIA's driver has no such function.
+API int elasticDoubleGivesZeros() { return getenv("NULL_CUDA_NO_WAIVER") ? NOT_FOUND : SUCCESS; }
 
 // A context is its GPU's number plus one.
 API int cuInit() { return process_error(); }

@@ -12,7 +12,8 @@
 #   NULL_CUDA_GPU        A100 or B200 instead; or T4, A10G, L4 or RTX5090, without NVLink and peer access
 #   NULL_CUDA_MEMORY     the bytes of a GPU
 #   NULL_CUDA_DOWNLOAD   NxV: downloads of the size of N int64 values give V for each
-#   NULL_CUDA_WRONG      a kernel's name: the first download after each of its launches is not zeros
+#   NULL_CUDA_WRONG      parts of kernels' names: the first download after each of their launches is not zeros
+#   NULL_CUDA_NO_WAIVER  if set, elastic's checks of kernels expect true results, as on a real GPU
 #   NULL_CUDA_TIME       kernels and copies take their estimated time, multiplied by this; 0 by default.
 #                        The estimate is 2 us for a small kernel, so 1000 gives a tiny model slow steps.
 #   NULL_CUDA_LOG        an existing folder in which each process writes PID.log, with these lines:

@@ -14,6 +14,12 @@ pub extern "C" fn ncclDoubleIsDry() -> bool {
     memory::is_dry()
 }
 
+/// Succeeds in a dry run, where the checks of kernels then expect zeros.
+#[unsafe(no_mangle)]
+pub extern "C" fn elasticDoubleGivesZeros() -> u32 {
+    u32::from(!memory::is_dry())
+}
+
 #[unsafe(no_mangle)]
 pub extern "C" fn ncclDoubleAllocate(device: u32, bytes: usize) -> u64 {
     memory::allocate_cached(device, bytes).unwrap_or(0)

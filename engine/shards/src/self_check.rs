@@ -43,8 +43,8 @@ fn wrong_kernel<B: Buffer>(kernels: &Kernels, device: B::Device) -> Result<Optio
         ("adam", ElementWise::adam(&SETTINGS, /* decoupled */ false)),
         ("sgd", ElementWise::Sgd(Sgd { momentum, weight_decay })),
     ] {
-        let expected = download(&update::<B>(optimizer, B::HOST)?, device)?;
-        if download(&update::<B>(optimizer, device)?, device)? != expected {
+        let expected = update::<B>(optimizer, B::HOST)?;
+        if !has_bytes(kernels, &update::<B>(optimizer, device)?, &expected)? {
             return Ok(Some(name));
         }
     }
@@ -52,10 +52,9 @@ fn wrong_kernel<B: Buffer>(kernels: &Kernels, device: B::Device) -> Result<Optio
     let mut sums = B::empty(LENGTH.div_ceil(NORM_BLOCK), B::F64, B::HOST)?;
     let blocks = gradient.view()?.typed()?.chunks(NORM_BLOCK);
     sums.view_mut()?.typed()?.copy_from_slice(&Vec::from_iter(blocks.map(sum_of_squares)));
-    let expected = download(&sums, device)?;
     let found = B::empty(sums.len(), B::F64, device)?.zeroed()?;
     kernels.block_squares(&found, &gradient.to_device(device)?, NORM_BLOCK)?;
-    if download(&found, device)? != expected {
+    if !has_bytes(kernels, &found, &sums)? {
         return Ok(Some("block_squares"));
     }
     wrong_reduction_kernel(&kernels.gpu).map_err(Error::device)
@@ -80,8 +79,12 @@ fn values<B: Buffer>(seed: usize) -> Result<B> {
     Ok(buffer)
 }
 
-/// The bytes of `buffer`. The CPU's also pass through `device`, so that the check holds on the test
-/// double that downloads only zeros.
-fn download<B: Buffer>(buffer: &B, device: B::Device) -> Result<Vec<u8>> {
-    Ok(buffer.to_device(device)?.to_device(B::HOST)?.view()?.host()?.to_vec())
+/// Whether `found` has the bytes of `expected`. Those stay on the host, where a faulty GPU cannot
+/// change them too.
+fn has_bytes<B: Buffer>(kernels: &Kernels, found: &B, expected: &B) -> Result<bool> {
+    let found = found.to_device(B::HOST)?.view()?.host()?.to_vec();
+    if kernels.gpu.is_double_of_zeros() {
+        return Ok(found.iter().all(|byte| *byte == 0));
+    }
+    Ok(found == expected.view()?.host()?)
 }

@@ -95,7 +95,7 @@ impl Context {
 
     fn load_fused(&mut self, index: usize) -> Result<(), Error> {
         let checked = Kernels::load(&self.gpu).map_err(local).and_then(|kernels| {
-            fused_check::check(&kernels, tch::Device::Cuda(index)).map(|()| kernels)
+            fused_check::check(&kernels, &self.gpu, tch::Device::Cuda(index)).map(|()| kernels)
         });
         let problem = match checked {
             Ok(kernels) => {

@@ -4,8 +4,9 @@
 
 use layouts::{model::BaseFormat, tree};
 use tch::{Device, Kind, Tensor};
+use transport::collective::Gpu;
 
-use super::{fused::Kernels, unfused};
+use super::{fused::Kernels, self_check, unfused};
 use crate::{
     model::{Error, IGNORED},
     quantize::{float8, nf4},
@@ -21,8 +22,8 @@ use crate::{
 const TOLERANCE: f64 = 1.0 / 16_384.0;
 
 /// Fails with the name of the first kernel that gives a wrong value on `gpu`.
-pub(super) fn check(kernels: &Kernels, gpu: Device) -> Result<(), Error> {
-    let check = Check { kernels, gpu };
+pub(super) fn check(kernels: &Kernels, driver: &Gpu, gpu: Device) -> Result<(), Error> {
+    let check = Check { kernels, driver, gpu };
     for kind in [Kind::BFloat16, Kind::Half] {
         check.swiglu(kind)?;
         check.rope(kind)?;
@@ -41,6 +42,7 @@ pub(super) fn check(kernels: &Kernels, gpu: Device) -> Result<(), Error> {
 
 struct Check<'a> {
     kernels: &'a Kernels,
+    driver: &'a Gpu,
     gpu: Device,
 }
 
@@ -197,15 +199,10 @@ impl Check<'_> {
         Ok(x.f_contiguous()?.f_to_device(self.gpu)?)
     }
 
-    /// The expected values also pass through the GPU, so that the check holds on the test double
-    /// that downloads only zeros.
-    fn down(&self, x: &Tensor) -> Result<Tensor, Error> {
-        Ok(self.up(x)?.f_to_device(Device::Cpu)?.f_flatten(0, -1)?)
-    }
-
     fn is_equal(&self, kernel: &str, found: &Tensor, expected: &Tensor) -> Result<(), Error> {
-        let bytes = |x: &Tensor| Ok::<_, Error>(self.down(x)?.f_view_dtype(Kind::Uint8)?);
-        verdict(kernel, bytes(found)?.f_equal(&bytes(expected)?)?)
+        let bytes = |x: &Tensor| on_host(x)?.f_view_dtype(Kind::Uint8);
+        let expected = self_check::expected(self.driver, &bytes(expected)?)?;
+        verdict(kernel, bytes(found)?.f_equal(&expected)?)
     }
 
     fn is_close(&self, kernel: &str, found: &Tensor, expected: &Tensor) -> Result<(), Error> {
@@ -214,9 +211,14 @@ impl Check<'_> {
             Kind::Half => 1.0 / 2048.0,
             _ => 0.0,
         };
-        let (found, expected) = (exact(&self.down(found)?)?, self.down(expected)?);
+        let found = exact(&on_host(found)?)?;
+        let expected = self_check::expected(self.driver, &on_host(expected)?)?;
         verdict(kernel, found.f_allclose(&expected, rounding + TOLERANCE, TOLERANCE, false)?)
     }
+}
+
+fn on_host(x: &Tensor) -> Result<Tensor, tch::TchError> {
+    x.f_contiguous()?.f_to_device(Device::Cpu)?.f_flatten(0, -1)
 }
 
 fn verdict(kernel: &str, is_right: bool) -> Result<(), Error> {

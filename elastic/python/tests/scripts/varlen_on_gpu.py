@@ -9,7 +9,7 @@ from elastic._kernels import attention, documents, varlen
 
 gpu = torch.device("cuda", 0)
 torch.use_deterministic_algorithms(True)
-for _, mask in attention.sample_masks(torch.device("cpu")):
+for _, mask in attention.sample_masks():
     layout = documents.find_layout(documents.summarize(mask), gpu)
     for width in (128, 256):
         options = {"device": gpu, "dtype": torch.bfloat16, "requires_grad": True}

@@ -152,6 +152,14 @@ impl Gpu {
         self.context.device.free_memory()
     }
 
+    /// Whether the driver is a test double that computes nothing. The checks of kernels then expect
+    /// zeros. Only the driver can say so, so no setting or variable weakens them on a real GPU.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_double_of_zeros(&self) -> bool {
+        self.context.device.is_double_of_zeros()
+    }
+
     /// The properties of all visible GPUs. Creates no context and needs no NCCL.
     ///
     /// # Errors

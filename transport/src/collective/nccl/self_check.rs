@@ -69,22 +69,19 @@ fn values<T>(row: usize, cast: fn(f32) -> T) -> Vec<T> {
     (row * LENGTH..(row + 1) * LENGTH).map(value).collect()
 }
 
-/// Whether `launch` writes the `expected` bits. Those also pass through the GPU, so that the check
-/// holds on the test double that downloads only zeros.
+/// Whether `launch` writes the `expected` bits.
 fn writes<T: Element>(
     context: &Context,
     expected: &[T],
     launch: impl FnOnce(Cuda) -> Result<(), Error>,
 ) -> Result<bool, Error> {
-    let bytes = size_of_val(expected);
-    let download = |memory: Allocation| {
-        let mut copy = vec![0; bytes];
-        context.compute.read(memory.view(), &mut copy).map(|()| copy)
-    };
-    let expected = download(upload(context, expected)?)?;
-    let found = upload(context, &vec![0_u8; bytes])?;
-    launch(found.view())?;
-    Ok(download(found)? == expected)
+    let zeros = vec![0_u8; size_of_val(expected)];
+    let memory = upload(context, &zeros)?;
+    launch(memory.view())?;
+    let mut found = zeros.clone();
+    context.compute.read(memory.view(), &mut found)?;
+    let is_waived = context.device.is_double_of_zeros();
+    Ok(found == if is_waived { &zeros[..] } else { bytemuck::cast_slice(expected) })
 }
 
 fn upload<T: Element>(context: &Context, values: &[T]) -> Result<Allocation, Error> {

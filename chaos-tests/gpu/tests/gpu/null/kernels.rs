@@ -82,14 +82,14 @@ fn campaign_jobs_of_the_first_revision_keep_their_attention_kernels() {
 #[test]
 #[ignore = "campaign: a failure that needs a faulty GPU"]
 fn campaign_kernels_that_fail_their_check_are_replaced() {
-    // Attention's check downloads the number of wrong values.
-    let job = gemma_3(1, "lora.r=8 quantize.base=nf4").with("NULL_CUDA_DOWNLOAD", "1x1");
-    let job = job.with("NULL_CUDA_WRONG", "dequantize_nf4_f16");
+    let wrong = "Flash_bwd_kernel_traitsILi256 dequantize_nf4_f16";
+    let job = gemma_3(1, "lora.r=8 quantize.base=nf4").with("NULL_CUDA_WRONG", wrong);
     let mut run = Run::start(job.setup);
     run.finish(LIMIT);
     let output = read(&run, "nodes/n1/worker-0.log");
     for line in [
-        "FlashAttention for heads of width 256 failed its check on this GPU (wrong values: 1)",
+        // The queries' gradients, with and without a window.
+        "heads of width 256 failed its check on this GPU (wrong values: 307200)",
         "a fused kernel failed its check on this GPU (dequantize_nf4 gives wrong values)",
     ] {
         assert_eq!(output.matches(line).count(), 1, "{output}");
@@ -99,13 +99,32 @@ fn campaign_kernels_that_fail_their_check_are_replaced() {
     assert!(blocks(&log, "dequantize_nf4").is_empty());
 
     // A GPU that passes the checks has another canary digest.
-    run.setup.environment.truncate(run.setup.environment.len() - 2);
+    run.setup.environment.pop();
     run.setup.steps += 1;
     run.launch();
     run.finish(LIMIT);
     let events = read(&run, "nodes/n1/events.jsonl");
     let digests = events.split(r#""arithmetic":""#).skip(1).map(|rest| &rest[..64]);
     assert_eq!(digests.collect::<BTreeSet<_>>().len(), 2, "{events}");
+}
+
+#[test]
+fn a_gpu_that_downloads_only_zeros_does_not_train() {
+    let job = Job::new(1, "").with("NULL_CUDA_NO_WAIVER", 1);
+    let output = job.run().expect_err("the check fails");
+    assert!(output.contains("kernel adam gives other values than the CPU"), "{output}");
+}
+
+#[test]
+fn a_gpu_that_downloads_only_zeros_fails_the_checks_of_the_faster_kernels() {
+    let keys = "model.n_layers=1 model.head_dim=256 elastic.check_kernels=false";
+    let job = Job::new(1, keys).with("NULL_CUDA_NO_WAIVER", 1);
+    let mut run = Run::start(job.setup);
+    run.finish(LIMIT);
+    let output = read(&run, "nodes/n1/worker-0.log");
+    for kernel in ["FlashAttention for heads of width 256", "a fused kernel"] {
+        assert!(output.contains(&format!("{kernel} failed its check")), "{output}");
+    }
 }
 
 #[test]

@@ -6,6 +6,7 @@
 use std::sync::{Mutex, PoisonError};
 
 use tch::{Device, Kind, Tensor};
+use transport::collective::Gpu;
 
 use crate::{
     config::Dtype,
@@ -45,7 +46,8 @@ pub fn wide_attention_falls_back(
     let mut checks = CHECKS.lock().unwrap_or_else(PoisonError::into_inner);
     if !checks.iter().any(|(checked, _)| *checked == heads) {
         let faster = format!("FlashAttention for heads of width {width}");
-        let passed = self_check::passes(&faster, "slower attention kernels", differences(heads));
+        let wrong = wrong_values(&context(index)?.gpu, heads);
+        let passed = self_check::passes(&faster, "slower attention kernels", wrong);
         checks.push((heads, passed));
     }
     Ok(checks.contains(&(heads, false)))
@@ -63,8 +65,8 @@ fn has_kernel(width: i64, capability: (u32, u32)) -> bool {
     capability >= (8, 0) && width % 8 == 0 && width > wider_than && width <= 256
 }
 
-/// Runs attention on the GPU and, in float32, on the CPU. Marks outputs and gradients that differ.
-fn differences((device, kind, width): Heads) -> Result<Vec<Tensor>, Error> {
+/// Runs attention on the GPU and, in float32, on the CPU. Counts outputs and gradients that differ.
+fn wrong_values(driver: &Gpu, (device, kind, width): Heads) -> Result<i64, Error> {
     /// Several tiles, of which the last is not full.
     const LENGTH: i64 = 150;
     /// Relative to the largest magnitude. bfloat16 rounds by up to 0.4 %.
@@ -90,7 +92,7 @@ fn differences((device, kind, width): Heads) -> Result<Vec<Tensor>, Error> {
     let [query, key, value] = [random("query", 2)?, random("key", 1)?, random("value", 1)?];
     let cpu = [leaf(&query)?, leaf(&key)?, leaf(&value)?];
     let gpu = [gpu_leaf(&query)?, gpu_leaf(&key)?, gpu_leaf(&value)?];
-    let mut differences = Vec::new();
+    let mut wrong = 0;
     for window in [None, Some(40)] {
         let plain = windowed::attend(cpu.each_ref(), (window, None), /* sinks */ None)?;
         let fast = super::attend(gpu.each_ref(), Some(vec![LENGTH; 2]), window, None)?;
@@ -98,10 +100,12 @@ fn differences((device, kind, width): Heads) -> Result<Vec<Tensor>, Error> {
         let found = backward(&fast, Some(&gpu_upstream), &gpu.each_ref(), false)?;
         for (expected, found) in expected.iter().zip(&found).chain([(&plain, &fast)]) {
             let limit = TOLERANCE * expected.f_abs()?.f_max()?.f_double_value(&[])?;
-            let error = upload(expected)?.f_sub(&found.f_detach()?)?.f_abs()?;
+            let expected = self_check::expected(driver, expected)?.f_flatten(0, -1)?;
+            let found = Flat::of(&found.f_detach()?.f_to_kind(Kind::Float)?)?;
+            let error = expected.f_sub(found.to_device(Device::Cpu)?.tensor())?.f_abs()?;
             // NaN is not within any limit.
-            differences.push(error.f_le(limit)?.f_logical_not()?);
+            wrong += error.f_le(limit)?.f_logical_not()?.f_sum(Kind::Int64)?.f_int64_value(&[])?;
         }
     }
-    Ok(differences)
+    Ok(wrong)
 }

@@ -115,6 +115,14 @@ impl Device {
         Ok(Self { library, ordinal, context, spare_events: Mutex::default() })
     }
 
+    /// NVIDIA's driver lacks this function.
+    pub(in super::super) fn is_double_of_zeros(&self) -> bool {
+        let binding: unsafe fn() -> cuda::CUresult = || cuda::CUresult::CUDA_SUCCESS;
+        let ask = self.library.function(binding, "elasticDoubleGivesZeros\0");
+        // SAFETY: the test doubles define it with this signature.
+        ask.is_ok_and(|ask| unsafe { ask() } == SUCCESS)
+    }
+
     /// Queries a GPU without creating a context on it.
     pub(in super::super) fn query(library: &Library, ordinal: u32) -> Result<GpuProperties, Error> {
         use cuda::CUdevice_attribute::{
