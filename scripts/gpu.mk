@@ -1,6 +1,6 @@
-# The GPU targets of the Makefile: CUDA=1, train-1b, train-standin, bench-* and test-gpu.
+# The GPU targets of the Makefile: CUDA=1, train-1b, train-standin, bench-*, gpu-bundle and test-gpu.
 
-.PHONY: train-1b standin train-standin bench-gpu test-gpu site bench-finetune bench-finetune-cpu
+.PHONY: train-1b standin train-standin bench-gpu gpu-bundle test-gpu site bench-finetune bench-finetune-cpu
 
 # $(call default,KEY,VALUE) is an argument of `elastic run`, unless RUN sets that key.
 default = $(if $(filter --$(1) --$(1)=%,$(RUN)),,--$(1)=$(2))
@@ -79,12 +79,22 @@ bench-finetune: site
 bench-finetune-cpu: site
 	$(call finetune,time)
 
-# One test at a time, because each uses the first GPUs. T selects tests, and leaves out the timing,
-# which otherwise runs even after a failed test.
-test-gpu: setup $(if $(T),,programs venv)
+gpu-bundle: wheel
+	@scripts/gpu_bundle.sh
+
+# Groups and further arguments of the bundle's check.
+CHECK ?=
+bundle = $(abspath $(CARGO_TARGET_DIR))/gpu-check
+gpu_check = PYTHON=$(ELASTIC_TEST_PYTHON) scripts/gpu_bundle.sh $(bundle) && \
+	PYTHON=$(ELASTIC_TEST_PYTHON) $(bundle)/run --out outputs/gpu-check $(CHECK)
+time_all_gpus = $(if $(filter 1,$(gpus)),:,$(speed) time --gpus $(gpus) $(SPEED))
+
+# One test at a time, because each uses the first GPUs. T selects tests, and leaves out the check and
+# the timing, which otherwise run even after a failure.
+test-gpu: setup $(if $(T),,wheel programs venv)
 	@echo "test-gpu: $(gpus) GPU(s). Skipped: what needs more, or the counters of the test doubles"
-	@ELASTIC_TEST_GPUS=$(gpus) NEXTEST_TEST_THREADS=1 \
+	@status=0; ELASTIC_TEST_GPUS=$(gpus) NEXTEST_TEST_THREADS=1 \
 		LD_LIBRARY_PATH=$${LD_LIBRARY_PATH:+$$LD_LIBRARY_PATH:}$(LIBTORCH)/lib \
 		scripts/test.sh --package gpu-tests \
-		$(or $(T),$(if $(filter 1,$(gpus)),::one_gpu_ ::ptx_,portable::)); \
-		status=$$?; $(if $(T),,$(speed) time --gpus $(gpus) $(SPEED) &&) exit $$status
+		$(or $(T),$(if $(filter 1,$(gpus)),::one_gpu_ ::ptx_,portable::)) || status=1; \
+		$(if $(T),,$(gpu_check) || status=1; $(time_all_gpus) || status=1;) exit $$status

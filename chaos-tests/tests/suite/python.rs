@@ -34,6 +34,11 @@ fn run() {
 }
 
 #[test]
+fn gpu_check() {
+    pytest(&["test_gpu_check.py"]);
+}
+
+#[test]
 fn libtorch() {
     pytest(&["test_libtorch.py"]);
 }

@@ -1,0 +1,1 @@
+"""The programs that the check starts. Each takes a JSON file as its argument."""
