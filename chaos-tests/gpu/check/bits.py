@@ -39,7 +39,8 @@ SCRIPT_STEPS = 20
 
 def tiny(bench: Bench, keys: str) -> list[str]:
     data = f"--training.dataset_path={inputs.corpus(bench, WORDS)}/tokens"
-    return with_keys([*TINY.split(), data], *keys.split())
+    short = ["--training.seq_len=16"] * bench.machine.is_small
+    return with_keys([*TINY.split(), data], *keys.split(), *short)
 
 
 def compare(

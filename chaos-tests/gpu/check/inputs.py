@@ -101,7 +101,7 @@ def corpus(bench: Bench, words: int = WORDS) -> Path:
             weights = list(accumulate(1 / rank for rank in range(1, words)))
             draw = random.Random(0).choices
             with open(folder / "text/data.jsonl", "w") as file:
-                for _ in range(DOCUMENTS):
+                for _ in range(DOCUMENTS // 20 if bench.machine.is_small else DOCUMENTS):
                     text = " ".join(draw(names, cum_weights=weights, k=DOCUMENT_LENGTH))
                     print(json.dumps({"text": text}), file=file)
             places = folder / "text", f"--tokenizer={folder}/tokenizer", f"--out={folder}/tokens"
