@@ -21,6 +21,7 @@ mod error;
 mod experts;
 mod extensions;
 mod health_keys;
+pub mod home;
 mod identity;
 pub mod impatience;
 pub mod import;

@@ -82,6 +82,7 @@ pub(super) fn assign_all(layers: &[Vec<Assignment>]) -> Result<Resolved, ConfigE
             }
         }
     }
+    resolved.expand_home();
     let checkpoint = &mut resolved.config.checkpoint;
     if !checkpoint.enable && std::mem::take(&mut checkpoint.last_save_model_only) {
         resolved.notes.push("checkpoint.last_save_model_only (checkpoints are off)".into());

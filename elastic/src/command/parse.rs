@@ -1,12 +1,15 @@
 //! Turns the words of a command line into a [`Line`]. It runs nothing.
 
+use std::path::{Path, PathBuf};
+
 use clap::{
-    ArgMatches, CommandFactory, FromArgMatches,
+    Arg, ArgMatches, CommandFactory, FromArgMatches,
+    builder::{NonEmptyStringValueParser, TypedValueParser, ValueParser},
     error::{ContextKind, ErrorKind},
     parser::ValueSource,
 };
 use common::error::describe;
-use config::{Keys, fold_arguments, split_arguments, value::Value};
+use config::{Keys, fold_arguments, home::expand_home, split_arguments, value::Value};
 
 use super::{
     advice,
@@ -25,7 +28,19 @@ use crate::{
 
 /// Every command and flag.
 pub(super) fn command_line() -> clap::Command {
-    help::arrange(extend::<Command>(Cli::command()))
+    expanding_home(help::arrange(extend::<Command>(Cli::command())))
+}
+
+/// A shell leaves the `~` of `--out=~/tokens` as it is.
+fn expanding_home(command: clap::Command) -> clap::Command {
+    let expanding = |argument: Arg| {
+        if argument.get_value_parser().type_id() != ValueParser::path_buf().type_id() {
+            return argument;
+        }
+        let expand = |path: String| -> PathBuf { expand_home(Path::new(""), &path) };
+        argument.value_parser(NonEmptyStringValueParser::new().map(expand))
+    };
+    command.mut_args(expanding).mut_subcommands(expanding_home)
 }
 
 /// `unknown` gives the advice for a flag that `elastic run` does not have. With an error, its
