@@ -78,6 +78,45 @@ fn raw_files_are_prepared_once_for_each_cache() {
 }
 
 #[test]
+fn an_edited_file_with_its_old_size_and_time_is_read_again() {
+    let mut job = Job::real();
+    let digests = ["web", "law"].map(|name| {
+        job.write("raw", records(name, 100));
+        let file = fs::File::options().write(true).open(job.path("raw")).expect("a file");
+        file.set_modified(std::time::UNIX_EPOCH).expect("a time");
+        let data = "--training.dataset_path raw --training.dataset_cache_folder cache";
+        job.run(&["a"], &format!("{data} --training.steps 2 --dump-folder {name}"), 0);
+        job.digest("a")
+    });
+    assert_ne!(digests[0], digests[1]);
+}
+
+#[test]
+fn a_tilde_is_the_home_folder_unless_the_job_is_in_a_folder_of_that_name() {
+    let job = Job::real();
+    let run = |arguments: &str| succeed(&job, job.elastic(arguments).env("HOME", job.path("home")));
+    fs::create_dir(job.path("home")).expect("a folder");
+    job.write("home/raw", records("web", 100));
+    run("data prepare ~/raw --out=~/tokens");
+    let train = "run job.toml --standalone 1 --training.steps 2 --dump-folder=~/run \
+                 --checkpoint.folder ~/saved --training.dataset_cache_folder ~/cache \
+                 --training.dataset_path 1:~/tokens,1:jsonl:~/raw";
+    run(train);
+    run("ckpt to-hf ~/saved ~/model");
+    for made in ["tokens", "run/nodes", "saved/step-2", "cache/prepared", "model/config.json"] {
+        assert!(job.path("home").join(made).exists(), "{made}");
+    }
+    assert!(!job.path("~").exists());
+
+    fs::create_dir(job.path("~")).expect("a folder");
+    fs::rename(job.path("home/run"), job.path("~/run")).expect("a move");
+    fs::create_dir(job.path("~/run/~")).expect("a folder");
+    fs::rename(job.path("home/saved"), job.path("~/run/~/saved")).expect("a move");
+    assert_says(&run(&train.replace("steps 2", "steps 3")), "finished: step 3");
+    assert!(job.path("~/run/~/saved/step-3").exists() && !job.path("home/saved").exists());
+}
+
+#[test]
 fn the_tokenizers_of_model_and_datasets_are_compared() {
     let mut job = Job::real();
     job.write("tokenizer.json", WORDS);

@@ -257,7 +257,10 @@ pub(super) fn inspect(path: &Path) -> io::Result<Entry> {
         return Ok(Entry::Folder(names));
     }
     Ok(if metadata.is_file() && path != Path::new(STDIN) {
-        let version = format!("{}.{}", metadata.mtime(), metadata.mtime_nsec());
+        // Archives and images give an edited file its old modification time. No tool sets the time
+        // of its last status change.
+        let (seconds, nanos) = (metadata.ctime(), metadata.ctime_nsec());
+        let version = format!("{}.{} {seconds}.{nanos}", metadata.mtime(), metadata.mtime_nsec());
         Entry::File { bytes: Some(metadata.len()), version }
     } else {
         Entry::File { bytes: None, version: uuid::Uuid::new_v4().to_string() }

@@ -57,7 +57,13 @@ impl Forms<'_> {
     ) -> Result<Example> {
         let (names, values) = fields.iter().cloned().unzip();
         let mut record = Record { forms: self, names, values, used: Vec::new() };
-        let example = record.example(remarks)?;
+        let example = match record.example(remarks) {
+            Err(_) if is_table(fields) => bail!(
+                "it is one object that holds a whole table: save it as JSON Lines or as a list of \
+                 records, in pandas with orient=\"records\""
+            ),
+            example => example?,
+        };
         if !matches!(example, Example::Empty) {
             record.report_unread(&example, remarks)?;
         }
@@ -331,6 +337,20 @@ impl Record<'_> {
             items(&decoded(value)).with_context(|| format!("its {name:?} is not a JSON list"))?;
         Ok(Some(list).filter(|list| !list.is_empty()))
     }
+}
+
+/// Whether the fields are one of the other layouts that pandas gives a table in JSON, or a list of
+/// texts for each column.
+fn is_table(fields: &[(String, Value)]) -> bool {
+    let has_rows = |(name, value): &(String, Value)| match value.kind() {
+        ValueKind::Map => name == "0" || !field(value, "0").is_undefined(),
+        kind => name == "data" && kind == ValueKind::Seq,
+    };
+    let is_column = |(name, value): &(String, Value)| {
+        let first = items(value).and_then(|items| items.into_iter().next());
+        !MESSAGES.contains(&name.as_str()) && first.is_some_and(|it| it.as_str().is_some())
+    };
+    fields.iter().any(has_rows) || !fields.is_empty() && fields.iter().all(is_column)
 }
 
 /// The messages of a prompt or completion, unless it is text.

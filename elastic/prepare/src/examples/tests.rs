@@ -250,6 +250,26 @@ fn a_typed_table_may_have_spaces_and_short_rows() {
 }
 
 #[test]
+fn a_table_in_one_json_object_is_refused_with_that_cause() {
+    let (case, record) = (Case::new(CHAT), json!({"instruction": "q", "output": "a"}));
+    for table in [
+        json!({"instruction": {"0": "q"}, "output": {"0": "a"}}),
+        json!({"messages": {"0": [say("user", "q"), say("assistant", "a")]}}),
+        json!({"0": record}),
+        json!({"instruction": ["q"], "output": ["a"]}),
+        json!({"version": "1", "data": [record]}),
+        json!({"columns": ["instruction", "output"], "index": [0], "data": [["q", "a"]]}),
+    ] {
+        let (_, error) = case.read(std::slice::from_ref(&table));
+        assert!(error.contains("one object that holds a whole table"), "{table}: {error}");
+    }
+    let (_, error) = case.read(&[json!({"messages": ["q", "a"]})]);
+    assert!(error.contains("message 1 is not an object"), "{error}");
+    let beside = json!({"instruction": "q", "output": "a", "data": [1]});
+    assert_eq!(case.read(&[beside]).0, "<user>q.<assistant>«a.»");
+}
+
+#[test]
 fn what_is_dropped_or_truncated_is_counted() {
     let mut case = Case::new(
         "{% for m in messages if m.role != 'tool' %}<{{ m.role }}>{{ m.content.split('</think>')[-1] }}.{% endfor %}{% if add_generation_prompt %}<assistant>{% endif %}",
