@@ -78,9 +78,9 @@ class Elastic:
             finally:
                 process.kill()
 
-    def pin(self, kernels: str) -> None:
+    def pin(self, kernels: str, program: str = "elastic-worker") -> None:
         """Fixes the code paths of libtorch, and makes the engine use this table of `TABLES`."""
-        worker = self.programs / "elastic-worker"
+        worker = self.programs / program
         listing = subprocess.check_output(["nm", "--portability", worker], text=True)
         found = re.findall(r"^(elastic_kernels\w*) \w (\w+) (\w+)", listing, re.MULTILINE)
         address = {symbol: f"0x{start}" for symbol, start, _ in found}
@@ -90,7 +90,11 @@ class Elastic:
                 "do not strip its symbols, and add any new table to pin_kernels.c"
             )
         macros = [f"-D{name.upper()}={address[symbol]}" for name, symbol in TABLES.items()]
-        macros += [f"-DCHOSEN={kernels.upper()}", f"-DSIZE=0x{found[0][2]}"]
+        macros += [
+            f"-DCHOSEN={kernels.upper()}",
+            f"-DSIZE=0x{found[0][2]}",
+            f'-DPROGRAM="{program}"',
+        ]
         library = self.folder / "pin_kernels.so"
         compiler = ["cc", "-shared", "-fPIC", *macros, "-o", str(library)]
         subprocess.run([*compiler, HERE / "pin_kernels.c"], check=True)
@@ -166,7 +170,11 @@ class Elastic:
 
     @contextlib.contextmanager
     def running(
-        self, *arguments: str, until: str = "outputs/checkpoint/step-*", step_s: float = 0.1
+        self,
+        *arguments: str,
+        until: str = "outputs/checkpoint/step-*",
+        step_s: float = 0.1,
+        dump_folder: str = "outputs",
     ) -> Iterator[None]:
         """Enters when a new job has written such a file, and stops the job on exit."""
         with self.paced(step_s), self.start(*arguments) as job:
@@ -174,7 +182,7 @@ class Elastic:
             if job.returncode is not None:
                 raise RuntimeError(f"{arguments} exited with {job.returncode}")
             yield
-            self("stop", "--dump-folder=outputs")
+            self("stop", f"--dump-folder={dump_folder}")
             if job.wait(TIMEOUT_S) != 130:
                 raise RuntimeError(f"the stopped job exited with {job.returncode}, not 130")
 

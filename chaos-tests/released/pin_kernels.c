@@ -1,4 +1,4 @@
-// Preloaded into elastic-worker, this replaces the engine's AVX2 and AVX-512 kernel tables with
+// Preloaded into the worker PROGRAM, this replaces the engine's AVX2 and AVX-512 kernel tables with
 // one chosen table. The engine picks a table by CPUID alone, and a released program cannot be
 // given a switch. driver.py defines the tables' addresses and size from the program's symbols.
 
@@ -27,6 +27,6 @@ static int replace_tables(struct dl_phdr_info *program, size_t size, void *unuse
 __attribute__((constructor)) static void pin(void) {
   char path[4096] = {0};
   if (readlink("/proc/self/exe", path, sizeof path - 1) > 0 &&
-      strcmp(basename(path), "elastic-worker") == 0)
+      strcmp(basename(path), PROGRAM) == 0)
     dl_iterate_phdr(replace_tables, NULL);
 }
