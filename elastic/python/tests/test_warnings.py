@@ -1,0 +1,82 @@
+"""chaos-tests/warnings.tsv judges every warning and note on data, models and settings."""
+
+import re
+from pathlib import Path
+
+import pytest
+from harness import ROOT
+
+TABLE = ROOT / "chaos-tests/warnings.tsv"
+CLASSES = {"speed", "harmless", "chosen", "stored", "fault", "relay"}
+# Lower it with each fix. Never raise it: do the right thing by default, or refuse the job.
+FAULTS = 44
+
+# The paths below elastic/ that are scanned, and those among them that are not.
+SCOPE = r"(config|prepare|hub)/src/|src/command/(run|plan|init|finetune|preflight)\b"
+LEFT_OUT = [
+    r"tests\.rs$",
+    r"config/src/chat/stop\.rs|hub/src/published/",  # Exports.
+    r"init/spot/|run/preemption/",  # Fleets.
+    r"run/(torchrun/|watch/(command|outbox)\.rs)",  # Other programs, and retries to reach them.
+]
+# A site prints a message, adds one to a list, or is a function that words one.
+SITE = re.compile(
+    r"""(?: "(?:elastic:\s)?(?:warning|note):\s | \bfn\s(?:\w+_note|\w*warning)\(
+    | (?<![\w.])(?<!fn\s)(?:note|warn)\( | \bimport\.skip\( | \blines\.extend\((?:builder|recipe)
+    | \b(?:notes|warnings|skipped|differences)\s*\.(?:push|extend|insert)\(
+    | \bwarnings?(?::|\s=)\s(?:Some\(|vec!\[) | \blet\s(?:note|warning)\s=\s*(?:format!|\w+\.then)
+    | Remark::\w+[^;\n]*\s=>\s(?:\{\s*)?format! | Verdict::(?:Note|Warning)\((?!\w+\)\s=>)
+    )""",
+    re.VERBOSE,
+)
+
+
+@pytest.fixture(scope="session")
+def package() -> None:
+    """Only sources are read, so this replaces the fixture that assembles the package."""
+
+
+def source(path: Path) -> str:
+    """The code without its tests and comments. Lines keep their numbers."""
+    code = re.split(r"#\[cfg\(test\)\]\s*(?:#.*\s*)?mod \w+ \{", path.read_text())[0]
+    return re.sub(r"(?m)^ *//.*", "", code)
+
+
+def sources() -> dict[str, str]:
+    root = ROOT / "elastic"
+    paths = {str(path.relative_to(root)): path for path in sorted(root.rglob("*.rs"))}
+    names = [it for it in paths if re.match(SCOPE, it) and not re.search("|".join(LEFT_OUT), it)]
+    return {name: source(paths[name]) for name in names}
+
+
+def rows() -> list[list[str]]:
+    return [line.split("\t") for line in TABLE.read_text().splitlines() if line[0] != "#"][1:]
+
+
+def places(fragment: str, code: str) -> list[int]:
+    """Where the fragment ends. A space also matches a line break, in a string or in code."""
+    pattern = r"[\s\\]+".join(map(re.escape, fragment.split()))
+    return [found.end() for found in re.finditer(pattern, code)]
+
+
+def test_every_site_has_a_row() -> None:
+    """A site needs a fragment that ends before the next site, and a call within its statement."""
+    table, missing = rows(), []
+    for name, code in sources().items():
+        ends = [end for file, text, *_ in table if file == name for end in places(text, code)]
+        starts = [site.start() for site in SITE.finditer(code)]
+        for start, following in zip(starts, [*starts[1:], len(code)], strict=False):
+            stop = code.find("\n}\n" if code.startswith("fn ", start) else ";\n", start)
+            if not any(start < end <= min(following, stop % len(code) + 1) for end in ends):
+                missing.append(f"elastic/{name}:{len(code[: start + 1].splitlines())}")
+    assert not missing, f"judge these messages in {TABLE.name}:\n" + "\n".join(missing)
+
+
+def test_every_row_has_one_place() -> None:
+    code = sources()
+    assert [row[:2] for row in rows() if len(places(row[1], code.get(row[0], ""))) != 1] == []
+
+
+def test_rows_are_judged_and_no_fault_is_added() -> None:
+    assert [row for row in rows() if len(row) != 4 or row[2] not in CLASSES or not row[3]] == []
+    assert sum(row[2] == "fault" for row in rows()) == FAULTS
