@@ -22,7 +22,7 @@ from importlib import metadata
 from pathlib import Path
 
 from . import bits, doctor, losses, shortage, timing
-from .bench import Bench, Failure, Group, Json, Machine, NotRun, Row
+from .bench import Bench, Failure, Group, Json, Machine, NotRun, Row, Timeout
 from .table import FAILED, NOT_RUN, PASSED, table
 
 GROUPS = {it.name: it for kind in (doctor, bits, losses, shortage, timing) for it in kind.GROUPS}
@@ -40,17 +40,21 @@ class Check:
         self.options, self.machine = options, machine
         self.deadline = time.time() + options.seconds
         self.benches: list[Bench] = []
+        # The results so far, by group and row.
+        self.results: dict[str, dict[str, Json]] = {}
 
-    def run_group(self, group: Group) -> dict[str, Json]:
+    def run_group(self, group: Group) -> None:
         deadline = min(self.deadline, time.time() + GROUP_SECONDS)
+        results = self.results[group.name] = {row.name: {"status": NOT_RUN} for row in group.rows}
+
+        def record(row: Row) -> None:
+            results[row.name] = self.run_row(group, row, deadline)
+
         # A node and its worker keep about two CPUs busy.
         width = max(min(group.width, len(os.sched_getaffinity(0)) // 2), 1)
         pool = ThreadPoolExecutor(width)
         try:
-            calls = {
-                row.name: pool.submit(self.run_row, group, row, deadline) for row in group.rows
-            }
-            return {name: call.result() for name, call in calls.items()}
+            list(pool.map(record, group.rows))
         finally:
             # After Ctrl-C, the rows that are running fail at their next wait.
             pool.shutdown(wait=False, cancel_futures=True)
@@ -71,10 +75,13 @@ class Check:
         self.benches.append(bench)
         try:
             result = row.run(bench)
+            bench.check_kernels()
         except NotRun as reason:
             result = {"status": NOT_RUN, "detail": str(reason)}
         except Failure as failure:
             result = {"failure": str(failure)}
+            if isinstance(failure, Timeout) and time.time() < began + group.row_seconds:
+                result = {"status": NOT_RUN, "detail": f"no time was left: {failure}"}
         except Exception as error:
             # A fault of the check itself must not cost the other rows.
             (folder / "traceback.log").write_text(traceback.format_exc())
@@ -95,8 +102,9 @@ class Check:
             shutil.move(path, kept)
         shutil.rmtree(folder, ignore_errors=True)
 
-    def write(self, report: Json) -> None:
+    def write(self, description: str) -> None:
         out, logs = self.options.out, self.machine.work / "logs"
+        report = {"machine": description, "groups": self.results}
         (out / "results.json").write_text(json.dumps(report, indent=1))
         logs.mkdir(exist_ok=True)
         with tarfile.open(out / "logs.tar.gz", "w:gz", compresslevel=1) as archive:
@@ -132,7 +140,7 @@ def parse_options() -> argparse.Namespace:
     add = parser.add_argument
     add("groups", nargs="*", metavar="GROUP", help="all, unless you name some")
     add("--rows", default="", help="run only the GROUP/ROW that match this regular expression")
-    add("--seconds", type=float, default=float("inf"), help="begin no row after this time")
+    add("--seconds", type=float, default=float("inf"), help="the time limit of the whole check")
     add("--out", type=Path, default=Path("gpu-check-results"), help="for results.json and the logs")
     add("--work", type=Path, help="keep the models here, and reuse them; it needs 60 GB")
     add("--small", action="store_true", help="rehearse with tiny models in place of the large ones")
@@ -168,15 +176,15 @@ def main() -> int:
             unsloth=options.unsloth and options.unsloth.resolve(),
         )
         machine.work.mkdir(parents=True, exist_ok=True)
-        check = Check(options, machine)
-        groups: dict[str, dict[str, Json]] = {}
-        report = {"machine": describe(machine), "groups": groups}
-        print(report["machine"], flush=True)
+        check, description = Check(options, machine), describe(machine)
+        print(description, flush=True)
         for group in options.groups:
-            groups[group.name] = check.run_group(group)
-            print(table(f"{group.name}: {group.title}", groups[group.name]), flush=True)
-            check.write(report)
-    statuses = [result["status"] for results in groups.values() for result in results.values()]
+            try:
+                check.run_group(group)
+            finally:
+                print(table(f"{group.name}: {group.title}", check.results[group.name]), flush=True)
+                check.write(description)
+    statuses = [result["status"] for rows in check.results.values() for result in rows.values()]
     counts = ", ".join(f"{statuses.count(it)} {it.lower()}" for it in (PASSED, FAILED, NOT_RUN))
     print(f"{counts}. The figures and the logs are in {options.out}")
     return int(FAILED in statuses)

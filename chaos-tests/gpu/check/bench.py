@@ -30,6 +30,10 @@ class Failure(Exception):
     """A row has failed."""
 
 
+class Timeout(Failure):
+    """A row has reached its deadline."""
+
+
 class NotRun(Exception):
     """A row cannot run on this machine, or in the time that is left."""
 
@@ -81,8 +85,8 @@ class Process:
     def output(self) -> str:
         return self.log.read_text(errors="replace")
 
-    def signal(self, number: int) -> list[psutil.Process]:
-        """Returns the processes that it was sent to."""
+    def signal(self, number: int) -> None:
+        """Signals the command and its descendants."""
         family = []
         if self.code is None:
             with suppress(psutil.NoSuchProcess):
@@ -91,7 +95,6 @@ class Process:
         for member in family:
             with suppress(psutil.NoSuchProcess):
                 member.send_signal(number)
-        return family
 
     def kill(self) -> None:
         self.signal(SIGKILL)
@@ -149,7 +152,7 @@ class Bench:
             if ended:
                 raise Failure(f"before {what}, {ended[0].failure()}")
             if time.time() > self.deadline:
-                raise Failure(f"timed out before {what}")
+                raise Timeout(f"timed out before {what}")
             time.sleep(POLL_SECONDS)
 
     def program(self, name: str, job: Json) -> list[str]:
@@ -168,6 +171,12 @@ class Bench:
         """`elastic run`. A script's own arguments come last, after `--`."""
         own = f"--listen={address}", f"--dump-folder={folder}"
         return self.elastic("run", f"--elastic.device={self.machine.device}", *own, *arguments)
+
+    def check_kernels(self) -> None:
+        """A fallback would keep the bits, and its speed would pass for the kernel's."""
+        for log in (*self.folder.glob("*.log"), *self.folder.glob("*/nodes/*/*.log")):
+            if found := re.search(".*failed its check.*", log.read_text(errors="replace")):
+                raise Failure(found[0][:300])
 
     def close(self) -> None:
         for process in self.processes:

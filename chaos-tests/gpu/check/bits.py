@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from importlib.util import find_spec
 
@@ -9,7 +10,8 @@ from . import inputs
 from .bench import Bench, Failure, Group, Json, NotRun, Row, read_steps, with_keys
 from .fleet import Fleet
 
-Drill = Callable[[Fleet], None]
+# It takes a fleet through faults, and returns what the console must then say.
+Drill = Callable[[Fleet], list[str]]
 
 FAMILIES = """llama2 llama3 llama4 mistral mixtral qwen2 qwen3 qwen3_moe gemma2 gemma3 phi3 smollm3
     olmo3 granite deepseek_v3 gpt_oss gpt2"""
@@ -33,8 +35,10 @@ FEATURES = {
     "recomputed": "--activation_checkpoint.mode=full --training.seq_len=4096",
 }
 # Enough to outlast the faults. Ranks that share a GPU take turns on it, so each collective is slow.
-MESH = "--training.steps=24 --model.n_layers=2"
-SCRIPT_STEPS = 20
+MESH = "--training.steps=30 --model.n_layers=2"
+SCRIPT_STEPS = 30
+RESUMED = "from the checkpoint of step"
+NOTHING_LOST = "No step was lost"
 
 
 def tiny(bench: Bench, keys: str) -> list[str]:
@@ -61,26 +65,31 @@ def compare(
         raise Failure(f"the quiet run had {expected['failures']} failures, and losses {losses}")
 
     fleet = Fleet(bench, "faults", nodes, [*layout, *job])
-    drill(fleet)
+    effects = drill(fleet)
     found = fleet.finish()
+    for words in effects:
+        if words not in fleet.console():
+            raise Failure(f"a fault had no effect: the console lacks '{words}'")
+    if found["failures"] > fleet.faults:
+        raise Failure(f"{fleet.faults} faults have caused {found['failures']} failures")
     for digest in ("weights_sha256", "state_sha256", "loss_sha256"):
         if not found[digest] or found[digest] != expected[digest]:
             raise Failure(f"{digest} is {found[digest]}, but {expected[digest]} without faults")
     detail = f"same bits, {found['weights_sha256'][:8]}; loss {losses[0]:.3f} to {losses[-1]:.3f}"
-    detail += f"; failures: {found['failures']}"
     return {"detail": detail, "incidents": found["incidents"]}
 
 
-def resume(fleet: Fleet) -> None:
+def resume(fleet: Fleet) -> list[str]:
     """A lone node is killed, and continues from its checkpoint."""
     fleet.start(0)
     fleet.save()
     fleet.train("a step after the checkpoint")
     fleet.kill(0)
     fleet.start(0)
+    return [RESUMED]
 
 
-def lose_one_then_all(fleet: Fleet) -> None:
+def lose_one_then_all(fleet: Fleet) -> list[str]:
     """One of two nodes continues from memory. Then both continue from a checkpoint."""
     fleet.start(0, 1)
     fleet.train("a step on both nodes", 2)
@@ -89,9 +98,10 @@ def lose_one_then_all(fleet: Fleet) -> None:
     fleet.save()
     fleet.kill(0)
     fleet.start(0, 1)
+    return [NOTHING_LOST, RESUMED]
 
 
-def kill_join_freeze(fleet: Fleet) -> None:
+def kill_join_freeze(fleet: Fleet) -> list[str]:
     nodes = len(fleet.addresses)
     fleet.start(*range(nodes))
     fleet.train("a step on all nodes", nodes)
@@ -103,18 +113,26 @@ def kill_join_freeze(fleet: Fleet) -> None:
     fleet.train("a step without the frozen node")
     fleet.thaw(1)
     fleet.train("a step after the thaw")
+    return ["its process is gone", "no heartbeat", NOTHING_LOST]
 
 
 def engine(keys: str, bench: Bench) -> Json:
     return compare(bench, tiny(bench, keys), resume, 1)
 
 
-def mesh(nodes: int, layout: str, keys: str, bench: Bench) -> Json:
-    """`keys` change the bits, so the quiet run has them too, and two nodes for a degree."""
-    job = tiny(bench, f"{MESH} --training.global_batch_size={2 * nodes} {keys}")
-    quiet_nodes = 2 if "_degree" in keys else 1
-    flags = [f"--min-nodes={nodes - 1}", *layout.split()]
-    return compare(bench, job, kill_join_freeze, nodes, flags, quiet_nodes)
+@dataclass(frozen=True)
+class Mesh:
+    nodes: int
+    # Keys that keep the bits, so that only the run with faults has them.
+    layout: str = ""
+    # Keys that change the bits, so that the quiet run has them too.
+    keys: str = ""
+    quiet_nodes: int = 1
+
+    def run(self, bench: Bench) -> Json:
+        job = tiny(bench, f"{MESH} --training.global_batch_size={2 * self.nodes} {self.keys}")
+        flags = [f"--min-nodes={self.nodes - 1}", *self.layout.split()]
+        return compare(bench, job, kill_join_freeze, self.nodes, flags, self.quiet_nodes)
 
 
 def job_file(base: str, keys: str, bench: Bench) -> Json:
@@ -142,16 +160,17 @@ def engine_rows() -> list[Row]:
 
 def mesh_rows() -> list[Row]:
     gathered = f"{FLOAT8} --quantize.linear.float8.enable_fsdp_float8_all_gather"
+    experts = "--parallelism.expert_parallel_degree=2 --model.name=qwen3_moe"
     meshes = {
-        "ddp": (3, "", ""),
-        "fsdp": (3, FSDP, ""),
-        "tp": (4, "", "--parallelism.tensor_parallel_degree=2"),
-        "pp": (4, "--parallelism.pipeline_parallel_degree=2", ""),
-        "cp": (4, "", "--parallelism.context_parallel_degree=2"),
-        "ep": (4, "", "--parallelism.expert_parallel_degree=2 --model.name=qwen3_moe"),
-        "fsdp-float8": (3, FSDP, f"{gathered} --training.mixed_precision_reduce=bfloat16"),
+        "ddp": Mesh(3),
+        "fsdp": Mesh(3, layout=FSDP),
+        "tp": Mesh(4, keys="--parallelism.tensor_parallel_degree=2", quiet_nodes=2),
+        "pp": Mesh(4, layout="--parallelism.pipeline_parallel_degree=2"),
+        "cp": Mesh(4, keys="--parallelism.context_parallel_degree=2", quiet_nodes=2),
+        "ep": Mesh(4, keys=experts, quiet_nodes=2),
+        "fsdp-float8": Mesh(3, layout=FSDP, keys=f"{gathered} {FEATURES['bfloat16-sums']}"),
     }
-    return [Row(name, partial(mesh, *shape)) for name, shape in meshes.items()]
+    return [Row(name, mesh.run) for name, mesh in meshes.items()]
 
 
 def script_rows() -> list[Row]:
@@ -172,6 +191,6 @@ def script_rows() -> list[Row]:
 
 GROUPS = [
     Group("engine", "The engine, through a kill and a resume", engine_rows(), 8, 120),
-    Group("meshes", "Nodes on NCCL, through a kill, a join and a frozen node", mesh_rows(), 3),
+    Group("meshes", "Nodes on NCCL, through a kill, a join and a frozen node", mesh_rows(), 4),
     Group("scripts", "Fine-tunes, through the loss of one node and of both", script_rows(), 8),
 ]

@@ -57,7 +57,7 @@ PROMPT_SHARE = 0.3
 # The starter truncates longer chats.
 MAX_LENGTH = 2048
 CHAT_TOKENS = range(100, 1000)
-# Of the text for pretraining.
+# The sizes of the text for pretraining.
 WORDS, DOCUMENTS, DOCUMENT_LENGTH = 32000, 1000, 1000
 
 LORA = {"r": 16, "lora_alpha": 32, "target_modules": "all-linear"}

@@ -19,7 +19,7 @@ IDLE_BYTES = 256 << 20
 @dataclass(frozen=True)
 class Trainer:
     command: Sequence[object]
-    # Of a step, without padding.
+    # The tokens of a step, without padding.
     tokens: int
     variables: dict[str, str] = field(default_factory=dict)
     # Whether its checkpoint of step `SAVED` is complete. `None` if it is not restarted.
@@ -77,6 +77,7 @@ def measure(bench: Bench, trainer: Trainer) -> Json:
     try:
         return figures | restart(bench, trainer, process, seconds)
     except Failure as failure:
+        # The figures so far are still right.
         return figures | {"failure": str(failure)}
 
 

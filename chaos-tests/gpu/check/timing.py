@@ -46,7 +46,7 @@ class Pretraining:
         return [*keys, *self.shared_keys(), "--model.flavor=8B"]
 
     def shared_keys(self) -> list[str]:
-        """Those that torchtitan has too."""
+        """The keys that torchtitan has too."""
         batch = "seq_len", "global_batch_size", "local_batch_size"
         keys = [f"--training.{key}={getattr(self, key)}" for key in batch]
         keys += ["--training.mixed_precision_param=bfloat16", f"--training.steps={STEPS}"]
@@ -93,7 +93,9 @@ def time_elastic(bench: Bench, job: Sequence[object], tokens: int, is_restarted:
 
 def planned(plan: Json) -> Json:
     step = plan.get("estimated_step") or {}
-    size = plan.get("device_bytes_per_rank")
+    # A script's plan has its activations apart.
+    parts = ("device_bytes_per_rank_without_activations", "estimated_activation_bytes")
+    size = plan.get("device_bytes_per_rank") or sum(plan.get(it) or 0 for it in parts) or None
     return {"planned_seconds": step.get("seconds"), "planned_bytes": size, "plan": plan}
 
 
@@ -208,8 +210,16 @@ def script_rows() -> list[Row]:
     ]
 
 
-# `elastic plan` was not fitted to these.
-LLAMA_1B = Pretraining(2048, 8192, 16, 32, 8, 128256, 2048, 16, 4)
+# Two further jobs, to which `elastic plan` must not be fitted.
+LLAMA_1B = Pretraining(
+    dim=2048,
+    hidden_dim=8192,
+    n_layers=16,
+    vocab_size=128256,
+    seq_len=2048,
+    global_batch_size=16,
+    local_batch_size=4,
+)
 LONG_CHATS = Finetune(lengths=(4096, 3000, 2000, 3500))
 SHAPES = [
     Row("pretrain-1b", partial(pretrain_engine, LLAMA_1B)),

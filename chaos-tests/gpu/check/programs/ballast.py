@@ -15,7 +15,7 @@ blocks = [torch.empty(1, device="cuda")]
 print("ready")
 while not Path("take").exists():
     time.sleep(0.01)
-for attempt in range(1 if wanted else 10_000):
+for attempt in range(1 if wanted else 3_000):
     # Without `free`, it also takes what a worker returns from its cache.
     with suppress(torch.OutOfMemoryError):
         while (excess := torch.cuda.mem_get_info()[0] - wanted) > BLOCK:
@@ -24,4 +24,5 @@ for attempt in range(1 if wanted else 10_000):
     if attempt == 0:
         print("taken")
     time.sleep(0.01)
-time.sleep(600)
+# Without a limit, a check that was killed would leave the GPU full.
+time.sleep(120)
