@@ -87,38 +87,29 @@ fn div_1_float16_overflow_is_no_divergence() {
 }
 
 #[test]
-fn div_2_an_exploded_loss_is_reported_and_a_checkpoint_from_before_is_kept() {
+fn div_2_an_exploded_loss_ends_the_job_and_a_checkpoint_from_before_is_kept() {
     let mut job = Job::real();
     let flags = "--checkpoint.keep_latest_k 2 --optimizer.lr 160 --training.max_high_loss_steps 10 \
-                 --optimizer.weight_decay 0 --lr_scheduler.warmup_steps 400 \
+                 --optimizer.weight_decay 0 --lr_scheduler.warmup_steps 400 --training.steps 30 \
                  --checkpoint.interval 2 --checkpoint.async_mode disabled";
-    let exporting = "--training.steps 30 --checkpoint.last_save_model_only";
-    let said = job.run(&["a"], &format!("{flags} {exporting}"), 3);
-    assert!(job.path("outputs/checkpoint/export-30/.metadata").exists(), "{said}");
+    let said = job.run(&["a"], flags, 3);
     let event = job.history().of("loss_exploded").next().cloned().expect("an event");
-    let [first, kept] = ["first", "checkpoint"].map(|key| event[key].as_u64().expect("a step"));
-    assert!((first - 3..first - 1).contains(&kept), "{event}");
-    assert_says(&said, &format!("since step {first}. The checkpoint of step {kept} is kept"));
-    assert_says(&said, &format!("--fresh --checkpoint.load_step {kept}"));
-    assert_says(&job.read("a.json"), "\"loss_explosion\": {");
-    // Retention goes on behind it.
-    assert!(job.history().of("checkpoint_retired").any(|event| event["step"] == kept + 2));
-    assert!(job.checkpoints().contains(&kept));
+    let [first, last, kept] =
+        ["first", "exploded", "checkpoint"].map(|key| event[key].as_u64().expect("a step"));
+    assert!((first - 3..first - 1).contains(&kept) && last < 30, "{event}");
+    assert_says(&said, &format!("since step {first}. A restart resumes from the last healthy"));
+    assert!(job.checkpoints().contains(&kept) && job.checkpoints().iter().all(|it| *it <= last));
 
-    // A scheduler may repeat the command on another host.
-    let said = job.run(&["new"], &format!("{flags} --training.steps 30"), 3);
-    assert_says(&said, &format!("since step {first}. Lower optimizer.lr"));
-
-    job.output(&format!("run job.toml --standalone 1 --dump-folder group {flags} {exporting}"), 3);
-    assert!(job.path("group/checkpoint/export-30/.metadata").exists());
+    let said = job.run(&["a"], &format!("{flags} --training.max_rollbacks 1"), 3);
+    assert_says(&said, &format!("resuming from step {kept}, the last healthy checkpoint"));
+    assert_says(&said, &format!("skip_batches changes from \"\" to \"{kept}:{}\"", last - kept));
 
     // The user can accept the rise.
-    let accepted = flags.replace("max_high_loss_steps 10", "max_high_loss_steps 0");
-    assert!(!job.run(&["a"], &format!("{accepted} {exporting}"), 0).contains("not applied"));
+    job.run(&["a"], &flags.replace("max_high_loss_steps 10", "max_high_loss_steps 0"), 0);
 
-    let said =
-        job.run(&["a"], &format!("{flags} --training.steps 31 --training.max_rollbacks 1"), 3);
-    assert_says(&said, &format!("resuming from step {kept}, the last healthy checkpoint"));
-    let last = event["exploded"].as_u64().expect("a step");
-    assert_says(&said, &format!("skip_batches changes from \"\" to \"{kept}:{}\"", last - kept));
+    // Nothing is left to stop after the last step, so such a job exports its weights.
+    let ending = flags.replace("steps 30", &format!("steps {last} --lr_scheduler.total_steps 30"));
+    let line = "run job.toml --standalone 1 --dump-folder group --checkpoint.last_save_model_only";
+    job.output(&format!("{line} {ending}"), 3);
+    assert!(job.path(&format!("group/checkpoint/export-{last}/.metadata")).exists());
 }

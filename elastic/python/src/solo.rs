@@ -18,7 +18,7 @@ pub(crate) fn train<S: Strategy>(mut trainer: ScriptTrainer<S>) -> Result<()> {
     // A mesh of one rank never waits, so the deadline does not matter.
     let (mesh, abort, deadline) = (&mut Solo::new(token), &|| false, Instant::now());
     let Config { training, validation, metrics, .. } = trainer.config.clone();
-    let (steps, mut exploded) = (training.steps, None);
+    let steps = training.steps;
     trainer.initialize()?;
     for step in 1..=steps {
         trainer.before_step(mesh, abort, deadline)?;
@@ -33,16 +33,13 @@ pub(crate) fn train<S: Strategy>(mut trainer: ScriptTrainer<S>) -> Result<()> {
                 format!("step {step:>5}/{steps}  loss {loss:8.5}  grad_norm {grad_norm:7.4}");
             trainer.replica.log(line)?;
         }
-        let explosion = trainer.loss_rise().filter(|rise| rise.exploded.is_some());
-        if let Some(rise) = explosion.filter(|_| exploded != explosion) {
-            trainer.replica.log(format!("! {rise}"))?;
-        }
-        exploded = explosion;
         if trainer.validates() && step < steps && step.is_multiple_of(validation.freq) {
             let loss = trainer.run_validation(&mut Context { comm: mesh, abort, deadline })?;
             trainer.replica.log(format!("validate step {step}  loss {loss:.5}"))?;
         }
     }
+    // A loss that explodes in the last step has stopped nothing.
+    let exploded = trainer.loss_rise().filter(|rise| rise.exploded.is_some());
     let report = trainer.finish(mesh, abort, deadline)?;
     let text = FinalDigests::new(&report, trainer.final_checksums()).finished_lines(&report);
     let warning = exploded.map(|rise| format!("\n! {rise}")).unwrap_or_default();

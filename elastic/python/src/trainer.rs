@@ -471,9 +471,7 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
             if this.steps_optimizer && this.progress().step.next().0 == this.config.training.steps {
                 policy::check_integrity(this, cx)?;
             }
-            let may_roll_back = this.config.may_roll_back();
-            policy::before_step(this, limit, may_roll_back, cx)?
-                .map_err(|diverged| this.diverged(diverged))
+            policy::before_step(this, limit, cx)?.map_err(|diverged| this.diverged(diverged))
         })
     }
 

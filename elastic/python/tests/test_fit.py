@@ -80,12 +80,12 @@ def test_batch_norm_moves_once_a_step_and_validation_is_in_eval_mode(capsys: Any
     assert reported == pytest.approx(model.eval()(held_out).mean().item(), abs=1e-4)
 
 
-def test_a_loss_that_stays_high_is_reported(capsys: Any) -> None:
+def test_a_loss_that_stays_high_ends_the_training() -> None:
     model = nn.Linear(2, 1)
     nn.init.ones_(model.weight)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, maximize=True)
-    fit(model=model, optimizer=optimizer, steps=90)
-    assert "training diverged: the loss had fallen to" in capsys.readouterr().out
+    with pytest.raises(RuntimeError, match="training diverged: the loss had fallen to"):
+        fit(model=model, optimizer=optimizer, steps=90)
 
 
 @pytest.mark.parametrize("shard", [False, True])

@@ -454,9 +454,8 @@ impl Trainer for EngineTrainer {
     ) -> Result<(), TrainerError> {
         let (flips, cx) = (self.bit_flips.poll(), &mut Context { comm: mesh, abort, deadline });
         flip_gradient_bits(self.engine()?, flips);
-        let (limit, may_roll_back) =
-            (self.config.training.max_non_finite_steps, self.config.may_roll_back());
-        self.call(|engine| policy::before_step(engine, limit, may_roll_back, cx))?
+        let limit = self.config.training.max_non_finite_steps;
+        self.call(|engine| policy::before_step(engine, limit, cx))?
             .map_err(|diverged| self.diverged(diverged))
     }
 

@@ -115,9 +115,14 @@ pub struct Diverged {
 pub type Outcome<T, R> = Result<Result<T, Diverged>, <R as Rank>::Error>;
 
 impl Diverged {
-    /// The error message. `advice` is appended only for non-finite steps.
+    /// The error message, with the `advice` for a restart.
     pub fn message(&self, advice: &str) -> String {
-        self.explosion.map_or_else(|| format!("{}{advice}", self.steps), |rise| rise.to_string())
+        match self.explosion {
+            Some(rise) => format!(
+                "{rise}{advice}. If the rise is expected, set training.max_high_loss_steps = 0"
+            ),
+            None => format!("{}{advice}", self.steps),
+        }
     }
 }
 
@@ -137,16 +142,14 @@ pub fn divergence(last: Step, count: u64, limit: u64) -> Option<Divergence> {
     (count >= limit.max(1)).then_some(Divergence { first, last })
 }
 
-/// Stops a run that has diverged, and otherwise calls [`protect`]. An explosion only stops a job
-/// that `may_roll_back`.
+/// Stops a run that has diverged, and otherwise calls [`protect`].
 pub fn before_step<R: Rank>(
     rank: &mut R,
     max_non_finite_steps: u32,
-    may_roll_back: bool,
     cx: &mut Context,
 ) -> Outcome<(), R> {
     let Status { step, non_finite, rise, .. } = rank.status()?;
-    let exploded = if may_roll_back { rise.and_then(Rise::divergence) } else { None };
+    let exploded = rise.and_then(Rise::divergence);
     let diverged = match (divergence(step, non_finite, max_non_finite_steps.into()), exploded) {
         (Some(steps), _) => Diverged { steps, explosion: None },
         (None, Some(steps)) => Diverged { steps, explosion: rise },

@@ -44,6 +44,8 @@ pub struct LossMonitor {
     levels: Option<[u32; 2]>,
     /// Whether `levels` has been set from a full history.
     settled: bool,
+    /// Whether high and ordinary steps have alternated in this rise, while the limit was uncertain.
+    is_doubted: bool,
     /// Identifies the data that `history` and `levels` were measured on.
     pub(crate) data: u64,
     /// The count of high steps, and the steps at which it left 0 and reached the patience.
@@ -101,14 +103,20 @@ impl LossMonitor {
         if self.limit().is_some_and(|limit| loss > limit) {
             self.first = if self.high == 0 { step } else { self.first };
             self.high = self.high.saturating_add(1).min(policy.patience);
-            self.exploded = self.exploded.or((self.high == policy.patience).then_some(step));
-        } else if self.high > 0 && self.exploded.is_none() && self.doubts_levels() {
-            // High and ordinary steps alternate, so the first batches were easier than most.
-            (self.levels, self.high) = (None, 0);
         } else {
+            self.is_doubted |= self.high > 0 && self.exploded.is_none() && self.doubts_levels();
             self.high = self.high.saturating_sub(RECOVERY);
             self.exploded = self.exploded.filter(|_| self.high > 0);
         }
+        let has_lasted = self.high > 0 && self.high == policy.patience;
+        if self.is_doubted && (self.high == 0 || has_lasted) {
+            self.is_doubted = false;
+            // Unless the loss goes on rising, the first batches were only easier than most.
+            if !has_lasted || !self.history.rises(policy.patience as usize) {
+                (self.levels, self.high) = (None, 0);
+            }
+        }
+        self.exploded = self.exploded.or((has_lasted && self.high > 0).then_some(step));
         if self.history.push(loss) && self.high == 0 {
             self.update_levels();
         }

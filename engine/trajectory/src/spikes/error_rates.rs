@@ -114,14 +114,14 @@ fn div_2_explosions_are_caught() {
 }
 
 #[test]
-#[ignore = "campaign: 8,000 curves"]
+#[ignore = "campaign: 9,000 curves"]
 fn campaign_div_2_explosions_are_caught() {
     check_explosions(CURVES);
 }
 
 fn check_explosions(curves: u64) {
     // Each has the step by which it must be found.
-    let explosions: [(&str, u64, Curve); 8] = [
+    let explosions: [(&str, u64, Curve); 9] = [
         ("sudden", 1100, |p| p.pretraining + f64::from(p.t > 1000.0) * 5.0 * 1e6_f64.powf(p.a)),
         ("gradual", STEPS, |p| p.pretraining + (p.t - 1000.0).max(0.0) / (20.0 + 100.0 * p.a)),
         ("to random guessing", 600, |p| if p.t > 500.0 { 10.8 } else { p.pretraining }),
@@ -133,6 +133,9 @@ fn check_explosions(curves: u64) {
         ("in the warmup", 150, |p| p.tuning + f64::from(p.t > 3.0 + 60.0 * p.a) * 30.0),
         ("from random guessing", 150, |p| {
             11.0 + 0.1 * p.normal + f64::from(p.t > 3.0 + 60.0 * p.a) * 9.0
+        }),
+        ("steep and noisy climb in the warmup", 150, |p| {
+            3.0 * ((p.t - 15.0).max(0.0) * (0.05 + 0.03 * p.a) + 0.3 * p.normal).exp()
         }),
         ("noisy climb from the start", 150, |p| {
             (2.0 + p.t * (0.1 + 0.05 * p.a)).min(10.8) + 0.2 * p.normal

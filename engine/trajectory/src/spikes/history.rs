@@ -16,6 +16,8 @@ const MAX_BLOCK_STEPS: u64 = 64;
 const EARLY_MARGIN: f32 = 4.0;
 /// The margin is at least this multiple of the noise.
 const NOISE_MARGIN: f32 = 3.0;
+/// Independent losses show such a trend about three times in a million.
+const TREND_DEVIATIONS: f64 = 4.5;
 
 /// Mean losses of consecutive blocks of steps. The blocks grow with the run, so that they cover
 /// about its last two fifths, from 64 to 4096 steps.
@@ -57,6 +59,18 @@ impl History {
         let between = baseline + (limit - baseline) / 4.0..limit;
         let means = self.means.iter().copied().map(f32::from_bits);
         means.filter(|mean| between.contains(mean)).count() >= CLIMB_BLOCKS
+    }
+
+    /// Whether the latest `blocks` have a rising trend, by the Mann-Kendall test.
+    pub(super) fn rises(&self, blocks: usize) -> bool {
+        let newest = self.means.iter().rev().take(blocks).copied().map(f32::from_bits);
+        let means = Vec::from_iter(newest);
+        let signs = means.iter().enumerate().flat_map(|(at, later)| {
+            means[at + 1..].iter().map(|earlier| later.total_cmp(earlier) as i32)
+        });
+        let n = means.len() as f64;
+        let deviation = (n * (n - 1.0) * (2.0 * n + 5.0) / 18.0).sqrt();
+        f64::from(signs.sum::<i32>()) > TREND_DEVIATIONS * deviation
     }
 
     /// Returns `[limit, baseline]`. A loss above the limit is high. The baseline is the upper
