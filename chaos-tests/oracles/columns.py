@@ -1,4 +1,4 @@
-"""Checks that each text of a record reaches the prompt or the answer, or that a warning names it.
+"""Checks that each text of a record reaches the prompt or the answer, or that a refusal names it.
 
 columns.py ELASTIC FIRST..END
 
@@ -165,9 +165,24 @@ class Dataset:
 
 
 class Outcome:
-    """What elastic prints for a file."""
+    """What elastic prints for a file. If it doubts some columns, its advice leaves them out."""
 
     def __init__(self, elastic: str, file: str, columns: str) -> None:
+        done = self.run(elastic, file, columns)
+        self.doubts = []
+        if "may not be read as you mean it" in done.stderr:
+            self.doubts = re.findall("^  (.*)", done.stderr, re.M)
+            assert done.returncode == 2 and self.doubts, done.stderr
+            done = self.run(elastic, file, ADVICE.findall(done.stderr)[-1])
+            assert done.returncode == 0 or "no example to train on" in done.stderr, done.stderr
+        assert "elastic: warning" not in done.stderr, done.stderr
+        self.error = done.stderr if done.returncode and not self.doubts else ""
+        self.notes = "\n".join(re.findall("^elastic: note: (.*)", done.stderr, re.M))
+        self.loss = "".join(re.findall(r"^loss \| (.*)", done.stdout, re.M))
+        self.whole = "".join(re.findall(r"^.... \| (.*)", done.stdout, re.M))
+
+    @staticmethod
+    def run(elastic: str, file: str, columns: str) -> subprocess.CompletedProcess[str]:
         line = (
             f"run --sft.enable --sft.chat_template template --training.dataset_path {file} "
             "--training.dataset_cache_folder cache --training.seq_len 4096 --print-examples 99"
@@ -175,14 +190,10 @@ class Outcome:
         command = [elastic, *line.split(), *[f"--sft.columns={columns}"] * bool(columns)]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         assert done.returncode in (0, 2), done.stderr
-        self.error = done.stderr if done.returncode else ""
-        self.notes = "\n".join(re.findall("^elastic: note: (.*)", done.stderr, re.M))
-        self.warnings = re.findall("^elastic: warning: (.*)", done.stderr, re.M)
-        self.loss = "".join(re.findall(r"^loss \| (.*)", done.stdout, re.M))
-        self.whole = "".join(re.findall(r"^.... \| (.*)", done.stdout, re.M))
+        return done
 
-    def warning(self, word: str) -> str:
-        return next((line for line in self.warnings if word in line), "")
+    def doubt(self, word: str) -> str:
+        return next((line for line in self.doubts if word in line), "")
 
 
 def check(elastic: str, data: Dataset) -> str:
@@ -191,7 +202,7 @@ def check(elastic: str, data: Dataset) -> str:
     found = Outcome(elastic, file, "")
     result = "read"
     if "!" in data.form:
-        said = found.error or found.warning("preference") or found.notes
+        said = found.error or found.doubt("preference") or found.notes
         assert "preference" in said, f"it is not taken for preference data: {said}"
         if advice := ADVICE.search(said):
             found = Outcome(elastic, file, advice[1])
@@ -211,18 +222,18 @@ def check(elastic: str, data: Dataset) -> str:
         assert not found.error, found.error
         result = "mapped"
     elif data.form == "messages:asking > response":
-        advice = ADVICE.search(found.warning('"response"'))
-        assert advice, "no warning says how to read the last answer"
+        advice = ADVICE.search(found.doubt('"response"'))
+        assert advice, "no refusal says how to read the last answer"
         found = Outcome(elastic, file, advice[1])
         result = "mapped"
     check_texts(data, found)
-    for warning in found.warnings:
-        if advice := ADVICE.search(warning):
+    for doubt in found.doubts:
+        if advice := ADVICE.search(doubt):
             advised = Outcome(elastic, file, advice[1])
             for text in data.texts:
-                if f'"{text.column}" is' in warning and text.place != "rejected":
-                    assert text.word in advised.whole, (warning, advised.error)
-                    assert (text.word in advised.loss) == ("it the answer" in warning), warning
+                if f'"{text.column}" is' in doubt and text.place != "rejected":
+                    assert text.word in advised.whole, (doubt, advised.error)
+                    assert (text.word in advised.loss) == ("it the answer" in doubt), doubt
     return result
 
 
@@ -230,15 +241,15 @@ def check_texts(data: Dataset, found: Outcome) -> None:
     assert "{" not in found.whole, f"messages are read as text: {found.whole}"
     for text in data.texts:
         if text.place == "rejected":
-            assert text.word not in found.whole or found.warning("if this is preference"), text
+            assert text.word not in found.whole or found.doubt("if this is preference"), text
         elif text.word not in found.whole:
-            assert found.warning(f'"{text.column}"'), f"no warning names {text}"
+            assert found.doubt(f'"{text.column}"'), f"no refusal names {text}"
         elif text.place != "earlier" and "<user>" in found.whole:
             assert (text.word in found.loss) == (text.place == "answer"), text
     for name in data.media:
-        assert "images" in found.warning(f'"{name}"'), f"no warning names the media in {name}"
+        assert "images" in found.doubt(f'"{name}"'), f"no refusal names the media in {name}"
     for name in data.harmless:
-        assert not found.warning(f'"{name}"'), found.warnings
+        assert not found.doubt(f'"{name}"'), found.doubts
 
 
 def main(elastic: str, seeds: str) -> None:

@@ -296,7 +296,8 @@ def prepare(
         f"run --sft.enable --model.hf_assets_path model --training.dataset_path {data} "
         f"--training.dataset_cache_folder cache --training.seq_len {seq_len} --print-examples 1"
     )
-    line += f" --training.dataset_reader {reader}" if reader else ""
+    # The oracles judge the tokens themselves, also where a template does not suit the records.
+    line += f" --training.dataset_reader {reader}" if reader else " --sft.columns template_check="
     done = subprocess.run([elastic, *line.split()], capture_output=True, text=True, check=False)
     assert done.returncode in (0, 2), done.stderr
     examples: list[list[int]] = []

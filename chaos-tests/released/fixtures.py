@@ -44,6 +44,12 @@ differently despite the pins. Record its digests with those programs, and commit
     --source OLD --release {release}
 See "Released digests" in docs/internals/testing.md."""
 
+# These have an upgrade step in the changelog.
+CHANGED_DEFAULTS = (
+    r"alias finetune.*: (lr_scheduler\.warmup_steps = 100|sft\.fit_seq_len = true)"
+    r"|python read_examples default max_length = 2048"
+)
+
 
 def machine() -> str:
     """The CPU and the compiler of the engine's kernels."""
@@ -70,6 +76,8 @@ def check_interface(elastic: Elastic) -> None:
     required = dict(filter(None, map(required_arguments, observed)))
     missing = set()
     for line in recorded - observed:
+        if re.fullmatch(CHANGED_DEFAULTS, line):
+            continue
         # An argument may become optional.
         name, before = required_arguments(line) or ("", set())
         if name not in required or not required[name] <= before:

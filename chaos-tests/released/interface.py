@@ -52,7 +52,9 @@ def keys(elastic: Elastic, *arguments: str) -> Iterator[tuple[str, str, str]]:
     for line in elastic(*arguments, "--print-config").splitlines():
         if line.startswith("["):
             section = line.strip("[]")
-        elif found := re.match(r"(?:([\w.]+) = (.*?)|# ([\w.]+) is (unset)) +# ([^;]*)", line):
+        elif found := re.match(
+            r"(?:(?:# )?([\w.]+) = (.*?)|# ([\w.]+) is (unset)) +# ([^;]*)", line
+        ):
             yield f"{section}.{found[1] or found[3]}", found[2] or found[4], found[5]
 
 

@@ -98,9 +98,10 @@ fn a_tilde_is_the_home_folder_unless_the_job_is_in_a_folder_of_that_name() {
     fs::create_dir(job.path("home")).expect("a folder");
     job.write("home/raw", records("web", 100));
     run("data prepare ~/raw --out=~/tokens");
+    job.write("home/raw", records("code", 100));
     let train = "run job.toml --standalone 1 --training.steps 2 --dump-folder=~/run \
                  --checkpoint.folder ~/saved --training.dataset_cache_folder ~/cache \
-                 --training.dataset_path 1:~/tokens,1:jsonl:~/raw";
+                 --training.dataset_path 1:~/tokens,1:json:~/raw";
     run(train);
     run("ckpt to-hf ~/saved ~/model");
     for made in ["tokens", "run/nodes", "saved/step-2", "cache/prepared", "model/config.json"] {

@@ -349,6 +349,71 @@ fn jobs_of_readers_5_to_7_keep_their_prompts() {
     }
 }
 
+/// The job's table has copies of records, which reader 7 would divide between the splits.
+#[test]
+fn a_job_of_reader_8_keeps_its_examples_on_a_new_node() {
+    let user = User::new(0);
+    user.unpack("reader-8.tar.gz");
+    let stored = fs::read_to_string(user.run.folder().join("examples.txt")).unwrap();
+    let said = user.train(0, "run job.toml --standalone 1 --training.steps 3");
+    assert!(said.contains("from step 2") && user.result().0 == 3, "{said}");
+    for (flags, is_kept) in [("", true), ("--training.dataset_reader 7", false)] {
+        let said = user.train(0, &format!("run job.toml --print-examples 99 {flags}"));
+        assert_eq!(said.starts_with(&stored), is_kept, "{said}");
+    }
+}
+
+#[test]
+fn a_new_job_fits_its_defaults_and_a_restart_keeps_them() {
+    let user = User::new(2000);
+    let recorded = || {
+        let job = config::Config::recorded(&user.run.folder().join("outputs/checkpoint")).unwrap();
+        (job.lr_scheduler.warmup_steps, job.validation.steps, job.validation.freq)
+    };
+    let line = format!("{PRETRAIN} --validation.enable --training.local_batch_size=1");
+    user.train(0, &format!("{line} --training.steps=20"));
+    assert_eq!(recorded(), (2, 50, 250));
+    let longer = format!("{line} --training.steps=30 --checkpoint.interval=200");
+    assert!(user.train(2, &longer).contains("would jump back up"));
+    user.train(0, &format!("{longer} --job.reconfigure"));
+    assert_eq!((recorded(), user.result().0), ((2, 50, 250), 30));
+}
+
+#[test]
+fn a_plain_fine_tune_counts_whole_examples_and_new_data_needs_a_schedule() {
+    let user = User::with_byte_model();
+    let line = "finetune model --train.epochs 1 --train.global_batch_size 2 \
+                --data.val_split_fraction 0 --data.prompt_style plain --data";
+    let record = |n: usize| json!({"instruction": format!("{n:width$}", width = 1 + n / 15 * 9), "output": "a"});
+    for (name, range) in [("old.json", 0..16), ("new.json", 16..18)] {
+        user.write(name, &Value::from_iter(range.map(record)).to_string());
+    }
+    user.train(0, &format!("{line} old.json"));
+    assert_eq!(user.result().0, 8);
+
+    let line = format!("{line} new.json --job.reconfigure");
+    let said = user.train(2, &line);
+    let (_, advice) = said.split_once("To continue this schedule, add ").expect(&said);
+    user.train(0, &format!("{line} {}", advice.lines().next().unwrap()));
+    assert_eq!(user.result().0, 9);
+}
+
+#[test]
+fn a_restart_refuses_other_weights_under_its_models_name() {
+    let user = User::with_byte_model();
+    let line = "finetune model --data alpaca.json --train.max_seq_length 256 \
+                --lr_scheduler.total_steps 2 --train.max_steps";
+    user.train(0, &format!("{line} 1"));
+    user.train(0, &format!("{PRETRAIN} --training.steps=1 --dump-folder=second --training.seed=1"));
+    user.remove("model");
+    check(0, user.command("ckpt to-hf second/checkpoint model"));
+
+    let said = user.train(2, &format!("{line} 2"));
+    let (_, advice) = said.split_once("To continue with the earlier ones, add ").expect(&said);
+    let said = user.train(0, &format!("{line} 2 {advice}"));
+    assert!(said.contains("from step 1") && user.result().0 == 2, "{said}");
+}
+
 #[test]
 #[ignore = "trains 135M parameters from the Hugging Face hub"]
 fn campaign_a_published_model_is_fine_tuned() {
@@ -385,24 +450,25 @@ fn resume_elsewhere(user: &User, folder: &str, between: impl FnOnce()) {
     let folder = if folder.contains(':') { folder.into() } else { user.run.folder().join(folder) };
     let folder = folder.display();
     let line = "finetune model --data JSON --data.json_path alpaca.json --quantize bnb.nf4-dq \
-                --train.global_batch_size 2 --lr_scheduler.total_steps 9 --train.epochs";
+                --train.global_batch_size 2 --lr_scheduler.total_steps 9 \
+                --train.max_seq_length 256 --train.epochs";
     user.train(0, &format!("{line} 2 --out_dir direct"));
     let direct = user.result();
-    // One of the eight examples is held out, and no two fit into a sequence.
-    assert_eq!(direct.0, 7);
+    // One of the eight examples is held out, with its two copies.
+    assert_eq!(direct.0, 5);
 
     user.train(0, &format!("{line} 1 --checkpoint.folder {folder}"));
     between();
     ["model", "out", "cache"].into_iter().for_each(|name| user.remove(name));
     user.train(0, &format!("{line} 2 --checkpoint.folder {folder} --devices 2"));
     assert_eq!(user.result(), direct);
-    let saved = check(0, user.command(&format!("ckpt ls {folder}/step-7")));
+    let saved = check(0, user.command(&format!("ckpt ls {folder}/step-5")));
     assert!(saved.contains("wq.lora_A.weight") && !saved.contains("wq.weight"), "{saved}");
     check(0, user.command(&format!("ckpt to-peft {folder} adapter")));
     let adapter = |name: &str| {
         fs::read(user.run.folder().join(name).join("adapter_model.safetensors")).unwrap()
     };
-    assert!(adapter("adapter") == adapter("direct/checkpoint/adapter-7"));
+    assert!(adapter("adapter") == adapter("direct/checkpoint/adapter-5"));
 }
 
 #[test]
@@ -434,7 +500,8 @@ fn bad_input_is_refused_before_a_job_exists() {
         (chat, "", "has no chat template"),
         (chat, "--sft.chat_template strict", "roles must alternate"),
         (&*chat.replace("user", "bot"), "", "message 1 has the role \"bot\""),
-        (good, "", "all are held out"),
+        (good, "", "has 1 record of more than 16 tokens"),
+        (good, "--train.max_seq_length 256", "all are held out"),
         (good, "--train.max_seq_length 8", "raise --train.max_seq_length"),
         (good, "--train.typo 1", "--train.typo is not supported"),
         (good, "--quantize bnb.fp4", "none or nf4 or nf4-dq"),

@@ -39,6 +39,11 @@ fn gpu_check() {
 }
 
 #[test]
+fn stored_jobs() {
+    pytest(&["test_stored_jobs.py"]);
+}
+
+#[test]
 fn libtorch() {
     pytest(&["test_libtorch.py"]);
 }
@@ -206,6 +211,11 @@ fn bill() {
 #[test]
 fn new_models() {
     pytest(&["test_new_models.py"]);
+}
+
+#[test]
+fn warnings() {
+    pytest(&["test_warnings.py"]);
 }
 
 #[test]

@@ -298,11 +298,13 @@ fn config_values_are_still_accepted_and_defaults_are_unchanged() {
         let text = stdout(Command::new(elastic()).args(["run", "--print-config"]).args(arguments));
         text.lines().filter_map(|line| Some(line.split('#').next()?.trim().to_owned())).collect()
     };
-    let defaults = values(&[]);
-    let releases = ". 27db1be 2e5bf5e 987d6b15 f358a09f f820014b 19da8548 7d581d30 0844922c";
+    // A stored job's missing keys have these values.
+    let releases =
+        ". 27db1be 2e5bf5e 987d6b15 f358a09f f820014b 19da8548 7d581d30 0844922c fb0798fe";
     for release in releases.split(' ') {
         let file = fixture(release).join("defaults.toml");
-        assert_eq!(values(&[&file.to_string_lossy()]), defaults, "{release}");
+        let loaded = config::Config::load(Some(&file), &[]).unwrap();
+        assert_eq!(loaded, config::Config::default(), "{release}");
     }
     for choice in read(fixture("choices.txt")).lines() {
         values(&[choice]);

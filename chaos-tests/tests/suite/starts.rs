@@ -171,3 +171,17 @@ fn campaign_a_late_node_of_another_size_does_not_repeat_its_fleets_fresh() {
         assert_eq!(job.exit(&[node], 0).contains("has started over"), node == "b");
     }
 }
+
+#[test]
+fn res_2_a_fresh_command_does_not_start_over_again_when_defaults_have_changed() {
+    let bucket = Bucket::start();
+    let mut job = User::new(TEXT).job;
+    job.write("job.toml", job.read("job.toml").replace("lr_scheduler.warmup_steps = 1", ""));
+    let flags = format!("{TEXT} --fresh --checkpoint.folder {}", bucket.url("run"));
+    let defaults_of_0_6 = "--lr_scheduler.warmup_steps 200 --training.dataset_reader 7";
+    for (node, more) in [("a", defaults_of_0_6), ("b", "")] {
+        let mut command = job.command(node, node, &format!("{flags} {more}"));
+        job.spawn(node, command.envs(bucket.environment()));
+        assert_eq!(job.exit(&[node], 0).contains("has started over"), node == "b");
+    }
+}

@@ -108,23 +108,22 @@ fn stored(key: &Key, value: Value) -> Value {
     value
 }
 
-/// `{"section": {"key": value}}`, with every released key, and the added ones that are set.
+/// `{"section": {"key": value}}`, with every key, so that no later default can change a job.
 impl Serialize for Config {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let default = Self::default();
-        let is_written = |key: &Key| !key.is_added || (key.get)(self) != (key.get)(&default);
-        serializer.collect_map(SECTIONS.iter().filter_map(|(section, _)| {
+        serializer.collect_map(SECTIONS.iter().map(|(section, _)| {
             let keys: BTreeMap<_, _> = KEYS
                 .iter()
-                .filter(|key| key.section == *section && is_written(key))
+                .filter(|key| key.section == *section)
                 .map(|key| (key.name, stored(key, (key.get)(self))))
                 .collect();
-            (!keys.is_empty()).then_some((section, keys))
+            (section, keys)
         }))
     }
 }
 
-/// Through the same checks as a file; keys that are left out have their defaults.
+/// Through the same checks as a file; keys that are left out have their defaults. Stored jobs rely
+/// on those, so a test pins them, and a new job derives other values instead.
 impl<'de> Deserialize<'de> for Config {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let sections = BTreeMap::<String, BTreeMap<String, Value>>::deserialize(deserializer)?;

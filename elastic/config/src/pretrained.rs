@@ -18,6 +18,8 @@ use super::{
     value::{Field, Value},
 };
 
+const UNSTATED_CONTEXT: usize = 1 << 17;
+
 pub(super) fn apply(resolved: &mut Resolved) -> Result<()> {
     follow_paths(resolved)?;
     if let Some(name) = resolved.config.model.pretrained.clone() {
@@ -191,6 +193,18 @@ impl Config {
         Some(own.clone()).filter(has_one).or_else(|| peft::base(&own).filter(has_one))
     }
 
+    /// The most tokens that the model takes. If it does not say, a generous limit.
+    pub fn context_length(&self) -> usize {
+        let stated = || {
+            let folder = Path::new(self.model.hf_assets_path.as_ref()?);
+            let model = hub::parse(&std::fs::read(folder.join(CONFIG_FILE)).ok()?).ok()?;
+            let text = model.get("text_config").unwrap_or(&model);
+            Some(text["max_position_embeddings"].as_u64()? as usize)
+        };
+        let learned = self.shape().ok().and_then(|shape| shape.max_seq_len);
+        learned.or_else(stated).unwrap_or(UNSTATED_CONTEXT).clamp(2, 1 << 24)
+    }
+
     /// Says that the model has dropout, unless the user has agreed to train without it.
     pub fn dropout_warning(&self, model: &Pretrained) -> Option<String> {
         (!model.dropout.is_empty() && !self.model.disable_dropout).then(|| {
@@ -217,6 +231,16 @@ fn apply_model(resolved: &mut Resolved, name: &str) -> Result<()> {
         && asked != pinned
     {
         resolved.notes.push(format!("model.revision = {asked:?}: the job stays at {pinned}"));
+    }
+    if let Some(pinned) = pinned.as_ref().filter(|it| asked.as_ref() != Some(it))
+        && job.as_ref().is_some_and(|job| job.checkpoint.initial_load_in_hf)
+        && weights::were_replaced(&hub::expand_home(name), pinned)
+    {
+        bail!(
+            "it holds other weights than those that the job began with. To train them, {}. To \
+             continue with the earlier ones, add --model.revision {pinned}",
+            resolved.config.start_another()
+        );
     }
     let copy = if pinned.is_some() && is_resumed { job_copy(&resolved.config)? } else { None };
     let folder = match copy {

@@ -11,7 +11,14 @@ use super::schema::{Config, KEYS, Key, SECTIONS, one_line};
 use super::value::Value;
 
 /// The keys that may follow from the data.
-const FITTED: [&str; 3] = ["training.seq_len", "training.steps", "training.global_batch_size"];
+const FITTED: [&str; 6] = [
+    "training.seq_len",
+    "training.steps",
+    "training.global_batch_size",
+    "lr_scheduler.warmup_steps",
+    "validation.freq",
+    "validation.steps",
+];
 
 const HEADING: &str = "# The configuration of this run. It is itself a valid file.\n";
 
@@ -42,6 +49,28 @@ impl Resolved {
         text
     }
 
+    /// Whether a run derives the key, which it would not do if the printed file set it.
+    fn follows_job(&self, key: &Key) -> bool {
+        let config = &self.config;
+        let is_unset = !self.origins.contains_key(&key.full_name());
+        // A configuration that a program has built has no origins.
+        let is_default = is_unset && (key.get)(config) == (key.get)(&Config::default());
+        let is_context = config.model.max_seq_len == Some(config.training.seq_len);
+        let follows = match (key.section, key.name) {
+            ("training", "seq_len") => config.sft.enable && (is_default || is_unset && is_context),
+            ("lr_scheduler", "warmup_steps") => is_default,
+            ("validation", "freq" | "steps") => is_default && config.validation.enable,
+            ("lora", "alpha") => is_default && config.checkpoint.initial_load_path.is_some(),
+            ("model", "enable_weight_tying") => {
+                config.model.enable_weight_tying == Some(true)
+                    && self.given.contains_key("model.pretrained")
+                    && !self.given.contains_key(&key.full_name())
+            }
+            _ => false,
+        };
+        follows && !config.is_script()
+    }
+
     /// Every key with value, range, default and where it was set; then the time
     /// limits that follow.
     #[must_use]
@@ -55,22 +84,19 @@ impl Resolved {
         if let Some(fallback) = &self.fallback {
             return fallback.file.clone();
         }
-        // In the file, the length is set, and would no longer follow the data.
-        let mut config = self.config.clone();
-        config.sft.fit_seq_len |=
-            config.sft.enable && !self.origins.contains_key("training.seq_len");
         let mut text = String::from(HEADING);
         for (section, about) in SECTIONS {
             let _ = write!(text, "\n# {}\n[{section}]\n", one_line(about));
             for key in KEYS.iter().filter(|key| key.section == *section) {
                 let name = key.full_name();
-                let (own, found) = ((key.get)(&config), fitted.map(key.get));
+                let (own, found) = ((key.get)(&self.config), fitted.map(key.get));
                 let mut origin = self.origins.get(&name).unwrap_or(&Origin::Default).to_string();
                 if let Some(found) = found.filter(|it| FITTED.contains(&&*name) && *it != own) {
                     origin += &format!("; the data makes it {found}");
                 }
                 let value = match own {
                     Value::Unset => format!("# {} is unset", key.name),
+                    value if self.follows_job(key) => format!("# {} = {value}", key.name),
                     value => format!("{} = {value}", key.name),
                 };
                 let _ = writeln!(text, "{value:<34}  # {}; {origin}", facts(key));

@@ -37,25 +37,19 @@ pub struct Key {
     pub choices: &'static [&'static str],
     /// The range.
     pub allowed: Allowed,
-    /// The key is left out of JSON while it has its default, so that older workers still start.
-    pub(super) is_added: bool,
     pub(super) help: &'static [&'static str],
     pub(super) get: fn(&Config) -> Value,
     /// `false` when the value is of another kind.
     pub(super) set: fn(&mut Config, &Value) -> bool,
 }
 
-/// The word behind a row's scope. `later` is [`Key::came_later`]. `added` also means that
-/// released workers do not know the key, and every new row needs it.
-macro_rules! age {
+/// The word behind a row's scope. Every new row needs `later`: see [`Key::came_later`].
+macro_rules! came_later {
     () => {
-        0
+        false
     };
     (later) => {
-        1
-    };
-    (added) => {
-        2
+        true
     };
 }
 
@@ -101,8 +95,7 @@ macro_rules! schema {
             section: stringify!($section),
             name: concat!($($table, ".",)? stringify!($key)),
             scope: Scope::$scope,
-            came_later: age!($($age)?) >= 1,
-            is_added: age!($($age)?) == 2,
+            came_later: came_later!($($age)?),
             kind: <$type as Field>::KIND,
             optional: <$type as Field>::OPTIONAL,
             choices: <$type as Field>::CHOICES,
@@ -140,7 +133,7 @@ schema! {
         reconfigure: bool = false, Anything, Node;
         /// Version of the engine's arithmetic. If unset, the one that the job began with, or 2 for
         /// a new job.
-        revision: Option<u32> = None, Integers(1, 2), Job added;
+        revision: Option<u32> = None, Integers(1, 2), Job later;
         /// Python script that calls elastic.fit. `elastic run train.py` sets it.
         script: Option<String> = None, NonEmpty, Node;
         /// Arguments of the script, quoted as in a shell. `elastic run train.py -- ARGS` sets it.
@@ -150,13 +143,13 @@ schema! {
         script_fingerprint: Option<String> = None, NonEmpty, Identity later;
         /// What else identifies the script's experiment, such as its initial weights. The script
         /// reports it, so leave this unset.
-        script_facts: Option<String> = None, NonEmpty, Job added;
+        script_facts: Option<String> = None, NonEmpty, Job later;
         /// The step of an early stop that the script continues from. The script reports it, so
         /// leave this unset.
-        script_resumed_at: u64 = 0, Integers(0, MAX), Job added;
+        script_resumed_at: u64 = 0, Integers(0, MAX), Job later;
         /// The sizes of the script's model, for memory estimates. The script reports them, so leave
         /// this unset.
-        script_sizes: Option<String> = None, NonEmpty, Node added;
+        script_sizes: Option<String> = None, NonEmpty, Node later;
     }
     /// Model architecture and size. Unset sizes come from model.pretrained, or from model.flavor.
     model: Model {
@@ -205,7 +198,7 @@ schema! {
         /// Size of the learned position embedding (gpt2).
         max_seq_len: Option<u32> = None, Integers(1, 1 << 24), Identity later;
         /// Context length that exports state, if training.seq_len is not longer; LitGPT's block_size.
-        context_length: Option<u32> = None, Integers(1, 1 << 31), Job added;
+        context_length: Option<u32> = None, Integers(1, 1 << 31), Job later;
         /// Tie the output projection to the token embedding.
         enable_weight_tying: Option<bool> = None, Anything, Identity later;
         /// Routed experts in each mixture-of-experts layer; 0 makes the model dense.
@@ -271,29 +264,29 @@ schema! {
         yarn_mscale_all_dim: Option<f64> = None, Reals(0.0, 1e6), Identity later;
         /// The layers with a sliding window have unscaled RoPE with this base; 0 gives them that of
         /// the other layers.
-        sliding_rope_theta: Option<f64> = None, Reals(0.0, f64::MAX), Identity added;
+        sliding_rope_theta: Option<f64> = None, Reals(0.0, f64::MAX), Identity later;
         /// Fraction of each head that RoPE rotates.
-        partial_rotary_factor: Option<f64> = None, Above(0.0, 1.0), Identity added;
+        partial_rotary_factor: Option<f64> = None, Above(0.0, 1.0), Identity later;
         /// LongRoPE's divisor of each frequency, separated by commas; empty disables LongRoPE.
-        longrope_short_factor: Option<String> = None, Anything, Identity added;
+        longrope_short_factor: Option<String> = None, Anything, Identity later;
         /// The divisors that apply if training.seq_len exceeds longrope_original_seq_len.
-        longrope_long_factor: Option<String> = None, Anything, Identity added;
+        longrope_long_factor: Option<String> = None, Anything, Identity later;
         /// Context length before LongRoPE.
-        longrope_original_seq_len: Option<u32> = None, Integers(1, 1 << 31), Identity added;
+        longrope_original_seq_len: Option<u32> = None, Integers(1, 1 << 31), Identity later;
         /// LongRoPE's factor on the rotated queries and keys.
-        longrope_attention_factor: Option<f64> = None, Above(0.0, 1e6), Identity added;
+        longrope_attention_factor: Option<f64> = None, Above(0.0, 1e6), Identity later;
         /// Factor on the attention logits; 0 means 1 / sqrt(head_dim).
-        attention_multiplier: Option<f64> = None, Reals(0.0, 1e6), Identity added;
+        attention_multiplier: Option<f64> = None, Reals(0.0, 1e6), Identity later;
         /// Factor on the token embeddings.
-        embedding_multiplier: Option<f64> = None, Above(0.0, 1e6), Identity added;
+        embedding_multiplier: Option<f64> = None, Above(0.0, 1e6), Identity later;
         /// Factor on what attention and the feed-forward layer add to the residual stream.
-        residual_multiplier: Option<f64> = None, Above(0.0, 1e6), Identity added;
+        residual_multiplier: Option<f64> = None, Above(0.0, 1e6), Identity later;
         /// Divisor of the output logits.
-        logits_scaling: Option<f64> = None, Above(0.0, 1e6), Identity added;
+        logits_scaling: Option<f64> = None, Above(0.0, 1e6), Identity later;
         /// Soft cap of the attention logits, cap × tanh(logit / cap); 0 disables it.
-        attn_logit_softcapping: Option<f64> = None, Reals(0.0, 1e3), Identity added;
+        attn_logit_softcapping: Option<f64> = None, Reals(0.0, 1e3), Identity later;
         /// The same for the output logits.
-        final_logit_softcapping: Option<f64> = None, Reals(0.0, 1e6), Identity added;
+        final_logit_softcapping: Option<f64> = None, Reals(0.0, 1e6), Identity later;
         /// Attention mask. block_causal keeps attention within each document, as delimited by the
         /// tokenizer's EOS or BOS token.
         attn_mask_type: MaskType = MaskType::Causal, Anything, Identity later;
@@ -321,21 +314,21 @@ schema! {
         packing: bool = true, Anything, Node;
         /// Examples per optimizer step, on average. training.global_batch_size and a shorter
         /// training.seq_len then follow from the data.
-        examples_per_step: Option<u32> = None, Integers(1, 1 << 24), Node added;
+        examples_per_step: Option<u32> = None, Integers(1, 1 << 24), Node later;
         /// Treat training.seq_len as a limit, and shorten it to what the examples need. That also
         /// happens if it is unset.
-        fit_seq_len: bool = false, Anything, Node added;
+        fit_seq_len: bool = false, Anything, Node later;
         /// Fraction of the examples that is held out for validation.
         val_split_fraction: f64 = 0.0, Below(0.0, 1.0), Node;
-        /// Other names for the fields of records and messages, as FIELD=COLUMN pairs such as
-        /// instruction=question,output=answer.
-        columns: NameList = NameList::default(), Anything, Node added;
+        /// Other names for fields, as FIELD=COLUMN pairs such as instruction=question,output=answer.
+        /// COLUMN= leaves a column out.
+        columns: NameList = NameList::default(), Anything, Node later;
         /// Convert records as LitGPT does for this dataset, if training.dataset_reader is at least
         /// 4. --data Deita and LongForm set it.
-        litgpt_records: Option<LitgptRecords> = None, Anything, Node added;
+        litgpt_records: Option<LitgptRecords> = None, Anything, Node later;
         /// For a model that the engine lacks, compute the loss in tiles. This changes the
         /// rounding, so only new jobs do by default.
-        tiled_loss: Option<bool> = None, Anything, Node added;
+        tiled_loss: Option<bool> = None, Anything, Node later;
     }
     /// Low-rank adapters (LoRA) over frozen weights.
     lora: Lora {
@@ -349,9 +342,9 @@ schema! {
         /// omits the head, routers and routed experts.
         target_modules: NameList = NameList(vec!["q_proj".into(), "v_proj".into()]),
             Anything, Identity later;
-        /// Tokens whose rows of the embedding and the output head are trained too, as ids or Python
-        /// slices: "2,100:104".
-        trainable_token_indices: Option<String> = None, NonEmpty, Identity added;
+        /// Tokens whose embedding and output rows are trained too, as ids or slices: "2,100:104". If
+        /// unset, the untrained ones.
+        trainable_token_indices: Option<String> = None, NonEmpty, Identity later;
         /// Make checkpoint.last_save_in_hf and last_save_model_only export a merged model instead of adapters.
         merge: bool = false, Anything, Job;
     }
@@ -389,22 +382,22 @@ schema! {
         momentum: f64 = 0.0, Below(0.0, 1.0), Identity later;
         /// Name patterns with their own weight_decay, lr_scale or muon=false, such as
         /// `["*norm.weight weight_decay=0"]`. The first match counts.
-        param_groups: NameList = NameList::default(), Anything, Identity added;
+        param_groups: NameList = NameList::default(), Anything, Identity later;
         /// Peak learning rate of Muon's matrices; optimizer.lr if unset.
-        muon_lr: Option<f64> = None, Reals(0.0, f64::MAX), Identity added;
+        muon_lr: Option<f64> = None, Reals(0.0, f64::MAX), Identity later;
         /// Momentum of Muon.
-        muon_momentum: f64 = 0.95, Below(0.0, 1.0), Identity added;
+        muon_momentum: f64 = 0.95, Below(0.0, 1.0), Identity later;
         /// Use Nesterov momentum in Muon.
-        muon_nesterov: bool = true, Anything, Identity added;
+        muon_nesterov: bool = true, Anything, Identity later;
         /// Newton-Schulz iterations of Muon.
-        muon_ns_steps: u32 = 5, Integers(1, 99), Identity added;
+        muon_ns_steps: u32 = 5, Integers(1, 99), Identity later;
         /// How Muon scales its learning rate by a matrix's shape. match_rms_adamw suits AdamW's
         /// rate; original needs a larger muon_lr.
-        muon_adjust_lr_fn: AdjustLr = AdjustLr::MatchRmsAdamW, Anything, Identity added;
+        muon_adjust_lr_fn: AdjustLr = AdjustLr::MatchRmsAdamW, Anything, Identity later;
     }
     /// Warmup-stable-decay learning rate schedule.
     lr_scheduler: LrScheduler {
-        /// Number of linear warmup steps.
+        /// Number of linear warmup steps. If unset, a new job takes a tenth of its steps, up to 200.
         warmup_steps: u64 = 200, Integers(0, MAX), Identity;
         /// Length of the schedule; training.steps if unset. If set, training.steps can be raised
         /// only up to it.
@@ -424,12 +417,12 @@ schema! {
         dataset_path: String = "./data".into(), NonEmpty, Node;
         /// The commits of hub datasets, as OWNER/NAME@REVISION=COMMIT, and the rules for their
         /// files. A job records them, so leave this unset.
-        dataset_commits: NameList = NameList::default(), Anything, Node added;
+        dataset_commits: NameList = NameList::default(), Anything, Node later;
         /// Field or column that holds the text in raw files.
         dataset_text_key: String = "text".into(), NonEmpty, Node;
         /// Version of the rules that turn raw files into tokens. If unset, the one that the job
-        /// began with, or 7 for a new job.
-        dataset_reader: Option<u32> = None, Integers(1, 7), Node added;
+        /// began with, or 8 for a new job.
+        dataset_reader: Option<u32> = None, Integers(1, 8), Node later;
         /// Folder for tokenized raw files and for shards from buckets. If unset,
         /// ~/.cache/elastic/datasets.
         dataset_cache_folder: Option<String> = None, NonEmpty, Node;
@@ -442,24 +435,24 @@ schema! {
         global_batch_size: i64 = -1, AutoOr(1, 1 << 31), Identity;
         /// Smaller batches than global_batch_size: "0:256,1000:512" uses 256 sequences from the
         /// start and 512 after step 1000.
-        batch_size_schedule: Skips = Skips(Vec::new()), Anything, Identity added;
+        batch_size_schedule: Skips = Skips(Vec::new()), Anything, Identity later;
         /// Other weights for the datasets of dataset_path, in their order: `["5000: 0.2 0.8"]`
         /// applies after step 5000.
-        mixture_schedule: NameList = NameList::default(), Anything, Identity added;
-        /// Sequence length in tokens.
+        mixture_schedule: NameList = NameList::default(), Anything, Identity later;
+        /// Sequence length in tokens. If unset, a new fine-tune takes that of its longest example.
         seq_len: u32 = 2048, Integers(1, 1 << 24), Identity;
         /// Maximum gradient norm; inf disables gradient clipping.
         max_norm: f64 = 1.0, Above(0.0, f64::INFINITY), Identity;
         /// Weight of the z-loss, the squared logsumexp of the logits. The reported loss leaves it
         /// out.
-        z_loss_coeff: f64 = 0.0, Reals(0.0, 0.01), Identity added;
+        z_loss_coeff: f64 = 0.0, Reals(0.0, 0.01), Identity later;
         /// Weight of the same loss on the routers' logits, averaged over the layers with experts.
-        router_z_loss_coeff: f64 = 0.0, Reals(0.0, 1.0), Identity added;
+        router_z_loss_coeff: f64 = 0.0, Reals(0.0, 1.0), Identity later;
         /// Skip the update of a step whose loss or gradient norm is this many standard deviations
         /// above the recent mean. Off if unset.
-        spike_sigma: Option<f64> = None, Above(0.0, 1e6), Identity added;
+        spike_sigma: Option<f64> = None, Above(0.0, 1e6), Identity later;
         /// Number of recent steps that spike_sigma compares with.
-        spike_window: u32 = 128, Integers(4, 1024), Identity added;
+        spike_window: u32 = 128, Integers(4, 1024), Identity later;
         /// Number of optimizer steps to train for.
         steps: u64 = 10_000, Integers(1, MAX), Job;
         /// Number of passes over the dataset. It sets training.steps, or lowers it if that is set.
@@ -470,7 +463,7 @@ schema! {
         mixed_precision_param: ComputePrecision = ComputePrecision::Float32, Anything, Identity later;
         /// Dtype in which gradients are accumulated and sent. bfloat16 halves the bytes of
         /// gradient reduction, and rounds every addition.
-        mixed_precision_reduce: ReducePrecision = ReducePrecision::Float32, Anything, Identity added;
+        mixed_precision_reduce: ReducePrecision = ReducePrecision::Float32, Anything, Identity later;
         /// On GPUs, keep master weights and optimizer state in host memory and run the
         /// optimizer on the CPU.
         enable_cpu_offload: bool = false, Anything, Node;
@@ -479,9 +472,9 @@ schema! {
         /// A step with a non-finite loss or gradient is skipped. After this many in a row, the run
         /// has diverged.
         max_non_finite_steps: u32 = 10, Integers(1, 1 << 30), Job;
-        /// The loss has exploded after this many steps far above its best level. That is reported,
-        /// and max_rollbacks applies. 0 turns it off.
-        max_high_loss_steps: u32 = 50, Integers(0, 1 << 30), Job added;
+        /// The loss has exploded after this many steps far above its best level. The run has then
+        /// diverged. 0 turns it off.
+        max_high_loss_steps: u32 = 50, Integers(0, 1 << 30), Job later;
         /// How often a diverged run may return to a healthy checkpoint and skip the batches since.
         /// Entries of skip_batches count.
         max_rollbacks: u32 = 0, Integers(0, 1000), Job;
@@ -505,7 +498,7 @@ schema! {
         fsdp_reshard_after_forward: Reshard = Reshard::Default, Anything, Job;
         /// The most micro-batches that share one all-gather and reduce-scatter of FSDP or ZeRO-2.
         /// Unset, as many as fit in memory, or 1 for a script.
-        fsdp_max_micro_batches: Option<u32> = None, Integers(1, 1 << 20), Job added;
+        fsdp_max_micro_batches: Option<u32> = None, Integers(1, 1 << 20), Job later;
         /// Gradient bucket size in MiB for DDP and ZeRO-1. Buckets are reduced while the backward
         /// pass continues.
         bucket_cap_mb: u32 = 25, Integers(0, 1 << 20), Job;
@@ -516,7 +509,7 @@ schema! {
         disable_loss_parallel: bool = false, Anything, Identity later;
         /// With TP on GPUs, overlap all-gathers and reduce-scatters with their matmuls. It changes
         /// the rounding.
-        enable_async_tensor_parallel: bool = false, Anything, Job added;
+        enable_async_tensor_parallel: bool = false, Anything, Job later;
         /// Expert-parallel (EP) degree: the number of ranks that divide the experts. It must be 1
         /// or a multiple of the TP degree.
         expert_parallel_degree: u32 = 1, Integers(1, 1 << 12), Identity later;
@@ -567,7 +560,7 @@ schema! {
         interval_minutes: Option<f64> = None, Above(0.0, 1e6), Job;
         /// Also save checkpoints that time and rotate themselves, to shorten rollbacks.
         /// interval_minutes replaces them.
-        recovery: bool = JobSettings::DEFAULT.recovery, Anything, Job added;
+        recovery: bool = JobSettings::DEFAULT.recovery, Anything, Job later;
         /// async writes in the background, from memory that GPUs pin if they can.
         /// async_with_pinned_mem fails if they cannot. disabled blocks.
         async_mode: AsyncMode = AsyncMode::Async, Anything, Node;
@@ -575,18 +568,18 @@ schema! {
         keep_latest_k: u32 = 10, Integers(0, 1 << 20), Job;
         /// Also keep the checkpoint with the lowest validation loss, among those whose step was
         /// validated.
-        keep_best: bool = JobSettings::DEFAULT.keep_best, Anything, Job added;
+        keep_best: bool = JobSettings::DEFAULT.keep_best, Anything, Job later;
         /// Steps between checkpoints that are never deleted, and that keep_latest_k does not count.
         /// A multiple of interval.
-        permanent_interval: Option<u64> = None, Integers(1, MAX), Job added;
+        permanent_interval: Option<u64> = None, Integers(1, MAX), Job later;
         /// Command that the leader runs after each checkpoint, without a shell. The arguments
         /// {checkpoint} and {step} are replaced.
-        command: Option<String> = None, NonEmpty, Node added;
+        command: Option<String> = None, NonEmpty, Node later;
         /// Time after which that command is killed.
-        command_timeout_s: f64 = 3600.0, Above(0.0, 604_800.0), Node added;
+        command_timeout_s: f64 = 3600.0, Above(0.0, 604_800.0), Node later;
         /// Save a script's frozen weights. If false, checkpoints hold only their checksums. The
         /// built-in engine always saves them once.
-        save_frozen_weights: bool = true, Anything, Job added;
+        save_frozen_weights: bool = true, Anything, Job later;
         /// Also save after the first step, to find storage problems early.
         enable_first_step_checkpoint: bool = false, Anything, Job;
         /// Save the initial weights as step-0 and exit.
@@ -610,7 +603,7 @@ schema! {
         /// After the last step, also export the weights in Hugging Face format.
         last_save_in_hf: bool = false, Anything, Job;
         /// After the last step, also export the weights as LitGPT's lit_model.pth.
-        last_save_in_litgpt: bool = false, Anything, Job added;
+        last_save_in_litgpt: bool = false, Anything, Job later;
         /// Dtype of the exported weights.
         export_dtype: ExportDtype = ExportDtype::Float32, Anything, Job;
     }
@@ -618,9 +611,11 @@ schema! {
     validation: Validation {
         /// Validate during training.
         enable: bool = false, Anything, Job;
-        /// Steps between validations; the last step always validates.
+        /// Steps between validations; the last step always validates. If unset, a new job raises it
+        /// to save time.
         freq: u64 = 10, Integers(1, MAX), Job;
-        /// Micro-batches per validation (whole batches in `fit`); -1 uses the whole validation set.
+        /// Micro-batches per validation (whole batches in `fit`); -1 reads the whole set. If unset,
+        /// the engine reads up to 50.
         steps: i64 = -1, AutoOr(1, MAX), Job;
     }
     /// Logging, experiment trackers and Prometheus.
@@ -636,11 +631,11 @@ schema! {
         save_tb_folder: String = "tb".into(), NonEmpty, Node;
         /// Size in MiB at which metrics.jsonl and events.jsonl rotate, to NAME.000001.jsonl and so
         /// on. Unset, each stays one file.
-        rotate_mib: Option<u32> = None, Integers(1, 1 << 20), Node added;
+        rotate_mib: Option<u32> = None, Integers(1, 1 << 20), Node later;
         /// Log to Weights & Biases, through the Python package wandb and with its WANDB_ variables.
-        enable_wandb: bool = false, Anything, Node added;
+        enable_wandb: bool = false, Anything, Node later;
         /// Log to the MLflow server at MLFLOW_TRACKING_URI.
-        enable_mlflow: bool = false, Anything, Node added;
+        enable_mlflow: bool = false, Anything, Node later;
     }
     /// Profiler traces.
     profiling: Profiling {
@@ -671,12 +666,12 @@ schema! {
         max_failures: u32 = 10, Integers(1, 1 << 20), Job;
         /// Exclude a node whose workers crash or hang this many times in a day, or more if other
         /// nodes fail too. 0 never blames a node.
-        max_node_failures: u32 = JobSettings::DEFAULT.max_node_failures, Integers(0, 100), Job added;
+        max_node_failures: u32 = JobSettings::DEFAULT.max_node_failures, Integers(0, 100), Job later;
         /// Command that runs before workers start, without a shell. Unless it exits with 0, the
         /// node is excluded.
-        health_command: Option<String> = None, NonEmpty, Node added;
+        health_command: Option<String> = None, NonEmpty, Node later;
         /// Time after which that command is killed. It is then tried again.
-        health_timeout_s: f64 = JobSettings::DEFAULT.health_timeout.as_secs_f64(), Above(0.0, 86_400.0), Node added;
+        health_timeout_s: f64 = JobSettings::DEFAULT.health_timeout.as_secs_f64(), Above(0.0, 86_400.0), Node later;
         /// The job fails after this many preemptions or drains without a committed step between
         /// them. They do not count as failures.
         max_preemptions: u32 = 1000, Integers(1, 1 << 20), Job;
@@ -687,7 +682,7 @@ schema! {
         preemption_endpoint: Option<String> = None, NonEmpty, Node;
         /// Seconds from GCP's preemption notice to the end of the VM. Unset, it is 30. Add the VM's
         /// --preemption-notice-duration, if it has one.
-        preemption_notice_s: Option<u32> = None, Integers(1, 900), Node added;
+        preemption_notice_s: Option<u32> = None, Integers(1, 900), Node later;
         /// Time allowed for detecting and replacing an unresponsive node. Heartbeat, lease and
         /// election timeouts derive from it.
         failure_budget_ms: u64 = 1200, Integers(1, 3_600_000), Job;
@@ -696,21 +691,21 @@ schema! {
         step_timeout_s: f64 = 60.0, Above(0.0, 86_400.0), Job;
         /// How long to hold the state and retry when a stop's checkpoint, the last one or a node's
         /// Raft store cannot be written.
-        storage_timeout_s: f64 = job::storage::DEFAULT_TIMEOUT_S, Reals(0.0, 604_800.0), Job added;
+        storage_timeout_s: f64 = job::storage::DEFAULT_TIMEOUT_S, Reals(0.0, 604_800.0), Job later;
         /// Keep copies of each shard in other nodes' host memory, so that losing nodes causes no
         /// rollback. auto does so where memory allows.
         peer_copies: PeerCopies = PeerCopies::Auto, Anything, Job;
         /// Peer copies of each shard, as far as host memory allows. So many nodes can be lost at
         /// once without a rollback.
-        max_peer_copies: u32 = job::peers::DEFAULT_COPIES, Integers(1, 8), Job added;
+        max_peer_copies: u32 = job::peers::DEFAULT_COPIES, Integers(1, 8), Job later;
         /// Create the NCCL communicators for a join or a departure while the old mesh still trains.
-        background_connect: bool = JobSettings::DEFAULT.background_connect, Anything, Job added;
+        background_connect: bool = JobSettings::DEFAULT.background_connect, Anything, Job later;
         /// Joining nodes are idle until they add this many percent to the ranks, or until the mesh
         /// changes anyway. See `torchrun --min-growth`.
-        min_growth: u32 = JobSettings::DEFAULT.min_growth, Integers(0, 10_000), Job added;
+        min_growth: u32 = JobSettings::DEFAULT.min_growth, Integers(0, 10_000), Job later;
         /// auto tests links between nodes after an NCCL failure or a slowdown. always also tests
         /// all of them before each mesh trains.
-        probe_links: ProbeLinks = ProbeLinks::Auto, Anything, Job added;
+        probe_links: ProbeLinks = ProbeLinks::Auto, Anything, Job later;
         /// This node's zone or rack. Peer copies go to another one where possible, which clouds bill
         /// between zones.
         failure_domain: Option<String> = None, NonEmpty, Node;
@@ -725,7 +720,7 @@ schema! {
         reduction: Reduction = Reduction::Ordered, Anything, Identity;
         /// One rank computes sha256, and all ranks compute checksum in seconds. auto is sha256, and
         /// both above a billion trained parameters.
-        final_digest: FinalDigest = FinalDigest::Auto, Anything, Job added;
+        final_digest: FinalDigest = FinalDigest::Auto, Anything, Job later;
         /// CPU threads that each worker computes with. Results can depend on it, so it is fixed
         /// for the job.
         compute_threads: u32 = 1, Integers(1, 1024), Identity later;
@@ -740,10 +735,10 @@ schema! {
         device: Device = Device::Auto, Anything, Node;
         /// Use the engine's fused GPU kernels, if they pass their check at a worker's start. All
         /// nodes must agree.
-        fused_kernels: bool = true, Anything, Node added;
+        fused_kernels: bool = true, Anything, Node later;
         /// Refuse to train if the GPU's optimizer, norm or reduction kernels give other values than
         /// the CPU.
-        check_kernels: bool = true, Anything, Node added;
+        check_kernels: bool = true, Anything, Node later;
         /// Path of the worker program. It defaults to elastic-worker next to elastic.
         worker_bin: Option<String> = None, NonEmpty, Node;
     }

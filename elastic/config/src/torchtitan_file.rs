@@ -14,13 +14,16 @@ use super::{
     value::{Field, Value},
 };
 
-const DEFAULTS: [(&str, &str); 6] = [
+const DEFAULTS: [(&str, &str); 9] = [
     ("training.mixed_precision_param", "bfloat16"),
     ("parallelism.data_parallel_shard_degree", "-1"),
     ("activation_checkpoint.mode", "selective"),
     ("checkpoint.enable", "false"),
     ("checkpoint.async_mode", "disabled"),
     ("comm.init_timeout_seconds", "300"),
+    ("lr_scheduler.warmup_steps", "200"),
+    ("validation.freq", "10"),
+    ("validation.steps", "-1"),
 ];
 
 /// Schedules that are not implemented, and the nearest one. All give the same results.

@@ -9,7 +9,7 @@ use hub::{is_commit, weights};
 use job::spec::Sharding;
 
 use super::{
-    Config, Key, Origin, Resolved, applies_to_scripts,
+    Config, Key, Origin, Resolved, Start, applies_to_scripts,
     schema::KEYS,
     script::SHARDING_KEYS,
     value::{Allowed, Value, plain},
@@ -50,6 +50,9 @@ const ARGUMENTS: [(&str, &str); 25] = [
     ("lr_scheduler.warmup_steps", "warmup_steps"),
     ("lr_scheduler.decay_type", "lr_scheduler_type"),
 ];
+
+/// Those of [`ARGUMENTS`] that the script fits to the job, unless they are set.
+const FITTED: [&str; 2] = ["training.seq_len", "lr_scheduler.warmup_steps"];
 
 /// Like [`ARGUMENTS`], but passed only if the user set the key: the script has its own default.
 const ARGUMENTS_IF_SET: [(&str, &str); 5] = [
@@ -137,7 +140,7 @@ impl Resolved {
         // Only the checks of the LoRA and SFT keys are wanted, so a clone takes the defaults.
         self.clone().complete_extensions()?;
         let file = self.print_set_keys();
-        self.pin_inputs(folder, model);
+        self.pin_inputs(folder)?;
         let arguments = self.script_arguments();
         self.config.job.script_args = shlex::try_join(arguments.iter().map(String::as_str))?;
         self.config.job.script = Some(SCRIPT.into());
@@ -222,9 +225,12 @@ impl Resolved {
         Some(format!("{key} = {value}: {advice}"))
     }
 
-    /// Fixes the model's commit, `dataset_reader` and `seq_len`. A restart keeps the first two.
-    fn pin_inputs(&mut self, folder: &Path, model: &serde_json::Value) {
-        let start = self.start();
+    /// Fixes the model's commit and `dataset_reader`. A restart keeps them, and its [`FITTED`] keys.
+    fn pin_inputs(&mut self, folder: &Path) -> Result<()> {
+        // In a bucket, this `--fresh` may have created a job when the defaults were others. With
+        // today's, it would count as a new command, and start over again.
+        let applied = self.start_if_applied().map(|(start, _)| start).filter(has_older_defaults);
+        let start = applied.unwrap_or_else(|| self.start());
         let stored = |name| start.own_job()?.trainer_argument(name);
         let keys = &mut self.config.model;
         let commit = weights::revision(folder);
@@ -246,11 +252,12 @@ impl Resolved {
         let training = &mut self.config.training;
         let reader = stored("reader").and_then(|reader| reader.parse().ok());
         training.dataset_reader = training.dataset_reader.or(reader).or(newest);
-        if !self.origins.contains_key("training.seq_len")
-            && let Some(context) = model["max_position_embeddings"].as_u64()
-        {
-            training.seq_len = context.min(training.seq_len.into()) as u32;
+        for (key, name) in ARGUMENTS.into_iter().filter(|(key, _)| FITTED.contains(key)) {
+            if let Some(value) = stored(name) {
+                self.derive(key, &Value::guess(&value), "model.pretrained")?;
+            }
         }
+        Ok(())
     }
 
     fn script_arguments(&self) -> Vec<String> {
@@ -259,7 +266,8 @@ impl Resolved {
             self.origins.contains_key(key)
                 || key == "training.steps" && config.training.epochs.is_none()
         };
-        let keys = ARGUMENTS.iter().chain(ARGUMENTS_IF_SET.iter().filter(|(key, _)| is_set(*key)));
+        let keys = ARGUMENTS.iter().filter(|(key, _)| !FITTED.contains(key) || is_set(*key));
+        let keys = keys.chain(ARGUMENTS_IF_SET.iter().filter(|(key, _)| is_set(*key)));
         let keys = keys.filter(|(key, _)| self.get(key) != Value::Unset);
         let arguments = keys.map(|(key, name)| format!("--{name}={}", self.text_of(key)));
         let eval_steps = if config.validation.enable { config.validation.freq } else { 0 };
@@ -286,4 +294,9 @@ impl Resolved {
             value => plain(&value),
         }
     }
+}
+
+fn has_older_defaults(start: &Start) -> bool {
+    let reader = start.own_job().and_then(|job| job.trainer_argument("reader"));
+    reader.and_then(|reader| reader.parse::<u32>().ok()).is_some_and(|reader| reader < 8)
 }

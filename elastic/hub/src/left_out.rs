@@ -24,6 +24,18 @@ pub fn note_other_parts(files: &dyn Source) {
 
 /// For a model that is loaded with tied embeddings: warns if it stores another output projection.
 pub fn check_tied_head(model: &dyn Source) -> Result<(), Error> {
+    if let Some([head, embedding]) = other_head(model)? {
+        say_once(format!(
+            "warning: {head} is not loaded, although it differs from {embedding}, because the \
+             model ties the two. To keep it, add --model.enable_weight_tying=false, or set \
+             tie_word_embeddings to false in config.json"
+        ));
+    }
+    Ok(())
+}
+
+/// The names of the output projection and the embedding, if the model stores both and they differ.
+pub fn other_head(model: &dyn Source) -> Result<Option<[String; 2]>, Error> {
     let all = model.tensors();
     let find = |names: &[&str]| all.iter().find(|it| names.contains(&it.fqn.as_str()));
     let embeddings = [
@@ -36,14 +48,9 @@ pub fn check_tied_head(model: &dyn Source) -> Result<(), Error> {
         find(&["lm_head.weight", "output.weight"]).zip(find(&embeddings))
         && differ(model, head, embedding)?
     {
-        say_once(format!(
-            "warning: {} is not loaded, although it differs from {}, because the model ties the \
-             two. To keep it, add --model.enable_weight_tying=false, or set tie_word_embeddings \
-             to false in config.json",
-            head.fqn, embedding.fqn
-        ));
+        return Ok(Some([head, embedding].map(|it| it.fqn.clone())));
     }
-    Ok(())
+    Ok(None)
 }
 
 fn differ(model: &dyn Source, first: &Tensor, second: &Tensor) -> Result<bool, Error> {

@@ -43,6 +43,14 @@ pub fn has_keyword(path: &Path) -> bool {
     is_held_out(&[words(&path.file_name().unwrap_or_default().to_string_lossy())])
 }
 
+/// Whether a file or its folder is named by a keyword and nothing else, apart from numbers.
+pub fn is_only_keyword(path: &Path) -> bool {
+    path.iter().rev().take(2).any(|name| {
+        let name = name.to_string_lossy();
+        is_held_out_folder(&name.split('.').next().unwrap_or_default().replace("-of-", "-"))
+    })
+}
+
 /// Whether a name has a keyword of the training split.
 pub(crate) fn has_train_keyword(name: &str) -> bool {
     words(name).iter().any(|word| TRAIN.contains(&word.as_str()))

@@ -220,6 +220,14 @@ pub(super) fn shards(folder: &Path, entry: &str) -> Result<Vec<String>> {
     Ok(names.into_iter().map(str::to_owned).collect())
 }
 
+/// Whether `folder` holds a whole model, and another one than the local model of `earlier`, which
+/// is a [`revision`].
+pub fn were_replaced(folder: &Path, earlier: &str) -> bool {
+    let is_whole =
+        if local_entry(folder).is_ok() { are_complete(folder) } else { is_model(folder) };
+    earlier.starts_with(LOCAL) && is_whole && revision(folder) != earlier
+}
+
 /// Identifies a model wherever it is stored: by the commit of a cache snapshot, or else by a hash
 /// of samples of its weights.
 pub fn revision(folder: &Path) -> String {

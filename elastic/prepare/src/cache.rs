@@ -21,6 +21,8 @@ use super::{
 /// The default of `elastic data prepare`. It also applies without `validation.enable`, so that
 /// this key does not change the training data.
 const VALIDATION_FRACTION: f64 = 0.05;
+/// From reader 8 on, the most bytes of the files that are held out: about 25 million tokens of text.
+const MAX_HELD_OUT_BYTES: f64 = 100e6;
 
 /// Whether `path` names something other than a prepared dataset.
 pub fn is_raw(path: &Path) -> Result<bool, Error> {
@@ -47,16 +49,22 @@ pub fn prepared(
 ) -> Result<PathBuf, Error> {
     let model_vocab = config.shape().map_or(0, |shape| shape.vocab_size as u64);
     let tokenizer = tokenizer.or((model_vocab == 256).then_some(Tokenizer::Byte));
-    let recipe = Recipe {
+    let recipe = |inputs: &[Input]| Recipe {
         vocab_size: tokenizer.as_ref().map_or(model_vocab, Tokenizer::vocab_size),
-        tokenizer,
+        tokenizer: tokenizer.clone(),
         text_key: config.training.dataset_text_key.clone(),
-        validation_fraction: VALIDATION_FRACTION,
+        validation_fraction: held_out_fraction(
+            inputs.iter().filter_map(|it| it.bytes).sum(),
+            reader,
+        ),
         shard_tokens: SHARD_TOKENS,
     };
-    let stamp = |inputs: &[Input]| recipe.stamps(inputs).remove(inputs.len());
-    // All later reader versions read text as the second does, so they share its folder.
-    get_or_build(path, config, reader.min(Reader::Second), stamp, |listing, staging, out| {
+    let stamp = |inputs: &[Input]| recipe(inputs).stamps(inputs).remove(inputs.len());
+    // Readers 2 to 7 read text alike, so they share a folder.
+    let reader = if reader > Reader::Seventh { reader } else { reader.min(Reader::Second) };
+    get_or_build(path, config, reader, stamp, |listing, staging, out| {
+        let recipe = recipe(&listing.inputs);
+        listing.check_held_out(reader)?;
         note(&format!("tokenizing {}", path.display()));
         listing.report();
         let dataset = build(&recipe, &listing.inputs, staging).map_err(|error| match error {
@@ -70,6 +78,14 @@ pub fn prepared(
         note(&summary(out, &dataset));
         Ok(())
     })
+}
+
+/// The part of a corpus of so many `bytes` that is held out.
+pub(super) fn held_out_fraction(bytes: u64, reader: Reader) -> f64 {
+    match reader > Reader::Seventh {
+        true => VALIDATION_FRACTION.min(MAX_HELD_OUT_BYTES / bytes as f64),
+        false => VALIDATION_FRACTION,
+    }
 }
 
 /// The size of the raw files at `path`.

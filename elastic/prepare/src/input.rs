@@ -146,6 +146,23 @@ impl Listing {
         notes
     }
 
+    /// Refuses to hold out most of the data for a word like `test` in `unit_test_generation.json`.
+    pub(super) fn check_held_out(&self, reader: Reader) -> Result<(), Error> {
+        let is_held_out = |input: &&Input| input.split == Some(Split::Validation);
+        let is_doubted = |input: &&Input| !splits::is_only_keyword(&input.path);
+        let doubted = self.inputs.iter().filter(is_held_out).filter(is_doubted);
+        let [bytes, all] = [doubted.clone().collect(), Vec::from_iter(&self.inputs)]
+            .map(|inputs: Vec<_>| inputs.iter().filter_map(|input| input.bytes).sum::<u64>());
+        match doubted.max_by_key(|input| input.bytes) {
+            Some(largest) if reader > Reader::Seventh && 2 * bytes > all => Err(Error::input(
+                &largest.path,
+                "is held out for a word in its path, so most of the data would not be trained on: \
+                 rename it, or to hold it out, move it into a folder named validation",
+            )),
+            _ => Ok(()),
+        }
+    }
+
     pub(super) fn report(&self) {
         self.notes().iter().for_each(|line| note(line));
     }
@@ -257,10 +274,12 @@ pub(super) fn inspect(path: &Path) -> io::Result<Entry> {
         return Ok(Entry::Folder(names));
     }
     Ok(if metadata.is_file() && path != Path::new(STDIN) {
-        // Archives and images give an edited file its old modification time. No tool sets the time
-        // of its last status change.
-        let (seconds, nanos) = (metadata.ctime(), metadata.ctime_nsec());
-        let version = format!("{}.{} {seconds}.{nanos}", metadata.mtime(), metadata.mtime_nsec());
+        let mut version = format!("{}.{}", metadata.mtime(), metadata.mtime_nsec());
+        // Archives and images may give every version of a file one fixed time, in whole seconds. No
+        // tool sets the status change time, but it also moves with each `chown` of a mounted volume.
+        if metadata.mtime_nsec() == 0 {
+            version += &format!(" {}.{}", metadata.ctime(), metadata.ctime_nsec());
+        }
         Entry::File { bytes: Some(metadata.len()), version }
     } else {
         Entry::File { bytes: None, version: uuid::Uuid::new_v4().to_string() }

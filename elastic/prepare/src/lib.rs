@@ -142,6 +142,7 @@ fn write(args: &PrepareArgs) -> Result<Dataset, Error> {
     let texts = args.texts.iter().map(local).collect::<Result<Vec<_>, _>>()?;
     let listing = input::list(&texts, &args.out, Reader::Current)?;
     let recipe = Recipe::of(args)?;
+    listing.check_held_out(Reader::Current)?;
     listing.report();
     build(&recipe, &listing.inputs, Staging::lock(&args.out)?)
 }

@@ -30,14 +30,18 @@ pub enum Reader {
     Fifth = 5,
     /// It may train an answer after other tokens than a server's prompt.
     Sixth = 6,
+    /// It only warns of records that it reads in part or may misread, and may validate on copies of
+    /// training records.
+    Seventh = 7,
     /// The version for new jobs.
-    Current = 7,
+    Current = 8,
 }
 
 impl Reader {
     /// All versions, newest first.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Current,
+        Self::Seventh,
         Self::Sixth,
         Self::Fifth,
         Self::Fourth,

@@ -38,6 +38,9 @@ pub struct ScriptArgs {
     tokenizer: PathBuf,
     #[arg(long, value_parser = clap::value_parser!(u32).range(2..))]
     max_length: u32,
+    /// Keeps examples of up to this length whole, although they exceed `max_length`.
+    #[arg(long)]
+    whole_up_to: Option<usize>,
     #[arg(long, value_delimiter = ',')]
     columns: Vec<String>,
     #[arg(long)]
@@ -51,6 +54,8 @@ pub struct ScriptArgs {
 #[derive(Serialize)]
 struct Prepared {
     folder: PathBuf,
+    /// The most tokens of an example.
+    max_length: usize,
     /// Alpaca's prompt as a template, if the examples have that format.
     chat_template: Option<&'static str>,
 }
@@ -82,15 +87,17 @@ fn prepare(args: &ScriptArgs) -> Result<Prepared, Error> {
         ))
     })?;
     let path = local_path(&args.data, &config)?;
+    let max_length = args.max_length as usize;
     let tokenizer = Tokenizer::open(&args.tokenizer)?;
-    if TokenFile::open_split(&path, Split::Train).is_ok() {
+    if let Ok(file) = TokenFile::open_split(&path, Split::Train) {
+        let max_length = file.seq_len().and(args.whole_up_to).unwrap_or(max_length);
         // As in the engine, a dataset that does not record its tokenizer passes.
         let own = Tokenizer::of_dataset(&path).ok().flatten();
         if let Some(how) = own.and_then(|own| own.difference(&tokenizer)) {
             let what = format!("was prepared with another tokenizer ({how}): give the raw files");
             return Err(Error::input(&path, what));
         }
-        return Ok(Prepared { folder: path, chat_template: None });
+        return Ok(Prepared { folder: path, max_length, chat_template: None });
     }
     let mut prompter = Prompter::new(&config, &tokenizer).map_err(Error::Setup)?;
     let has_template = prompter.stamp().is_some();
@@ -98,7 +105,7 @@ fn prepare(args: &ScriptArgs) -> Result<Prepared, Error> {
         Kind::Text(key) => {
             config.training.dataset_text_key = key;
             let folder = cache::prepared(&path, &config, Some(tokenizer.clone()), reader)?;
-            return Ok(Prepared { folder, chat_template: None });
+            return Ok(Prepared { folder, max_length, chat_template: None });
         }
         Kind::Conversations if !has_template => {
             let file = args.tokenizer.join("alpaca.jinja");
@@ -113,11 +120,13 @@ fn prepare(args: &ScriptArgs) -> Result<Prepared, Error> {
         }
         Kind::Conversations | Kind::OtherExamples => {}
     }
-    let leeway = Leeway { shrinks: true, batch_unit: 1, sampling: None };
+    let leeway =
+        Leeway { shrinks: true, batch_unit: 1, sampling: None, whole_up_to: args.whole_up_to };
     let folder = examples::prepared(&path, &config, &tokenizer, &prompter, leeway, reader)?;
     examples::report(&folder);
     let is_alpaca = !has_template && !folder.join(examples::PLAIN_FILE).exists();
-    Ok(Prepared { folder, chat_template: is_alpaca.then_some(ALPACA) })
+    let max_length = args.whole_up_to.unwrap_or(max_length);
+    Ok(Prepared { folder, max_length, chat_template: is_alpaca.then_some(ALPACA) })
 }
 
 /// The local path of `data`. A dataset on the Hugging Face Hub is downloaded first.

@@ -357,11 +357,24 @@ fn tokens_of_another_tokenizer_are_not_merged() {
 
 #[test]
 fn held_out_files_of_a_folder_go_to_validation_whole() {
-    let files: [(&str, &[u8]); 3] =
-        [("a.txt", b"one two\n"), ("a_val.jsonl", br#"{"text": "three"}"#), ("test.txt", b"four")];
+    let files: [(&str, &[u8]); 3] = [
+        ("a.txt", b"one two three four\n"),
+        ("a_val.jsonl", br#"{"text": "three"}"#),
+        ("test.txt", b"four"),
+    ];
     let mut case = case(&files, 0.5);
     case.args.texts = vec![case.folder.path().to_owned()];
     write(&case.args).expect("good texts");
     let payload = |name| fs::read(case.args.out.join(name)).expect(name).split_off(HEADER_BYTES);
-    assert_eq!([TRAIN_FILE, VALIDATION_FILE].map(payload), [&b"one two\n"[..], b"three\nfour"]);
+    assert_eq!(
+        [TRAIN_FILE, VALIDATION_FILE].map(payload),
+        [&b"one two three four\n"[..], b"three\nfour"]
+    );
+}
+
+#[test]
+fn a_new_job_holds_out_a_bounded_part_of_a_corpus() {
+    let held_out = |bytes: u64, reader| bytes as f64 * cache::held_out_fraction(bytes, reader);
+    let found = [(1e9, Reader::Current), (1e12, Reader::Current), (1e12, Reader::Seventh)];
+    assert_eq!(found.map(|it| held_out(it.0 as u64, it.1).round()), [50e6, 100e6, 50e9]);
 }

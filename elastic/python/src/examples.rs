@@ -73,18 +73,20 @@ impl Examples {
     }
 }
 
-/// A warning if the dataset in `folder` trains tokens whose frozen rows of an output head are
-/// untrained. `read` takes a list of tokens, and returns their rows.
+/// A message and the indices, if the dataset in `folder` trains tokens whose frozen rows of an output
+/// head are untrained. `read` takes a list of tokens, and returns their rows.
 #[pyfunction]
 pub(crate) fn untrained_tokens(
     folder: PathBuf,
     size: u32,
     trained: Vec<usize>,
     read: &Bound<'_, PyAny>,
-) -> Option<String> {
+) -> Option<(String, String)> {
     let read = |ids: &[u32]| Ok(read.call1((ids,))?.extract::<Vec<Vec<f32>>>()?);
     // Whatever cannot be read here is reported when the job needs it.
-    untrained::warning(&[folder], &Head { size, trained: &trained, read: &read }).ok()?
+    let head = Head { size, trained: &trained, read: &read };
+    let found = untrained::find(&[folder], &head).ok()??;
+    Some((found.to_string(), found.indices))
 }
 
 /// The tokens that a value of `lora.trainable_token_indices` selects.

@@ -90,7 +90,7 @@ def test_a_finished_job_says_how_to_use_its_result() -> None:
 def test_a_finished_job_says_how_to_train_again() -> None:
     line = f"run --standalone 1 {PRETRAIN} --metrics.log_freq 1 --training.steps"
     assert "already finished" not in elastic(f"{line} 1")
-    assert "Raise training.steps to continue it, or add --fresh" in elastic(f"{line} 1")
+    assert "Raise training.steps and add --job.reconfigure to continue it" in elastic(f"{line} 1")
     said = elastic(f"{line} 2")
     assert re.findall(r"(?m)^step +(\d)", said) == ["2"] and "already finished" not in said, said
 
@@ -102,9 +102,7 @@ def test_finetune_answers_in_its_own_flags() -> None:
     write_records("other.jsonl", 20)
     said = elastic(TUNE)
     assert re.search(r"model +model: [\d,]+ parameters, 1,024 trained in LoRA adapters", said), said
-    assert (
-        "the value of --train.global_batch_size" in said and "--train.lr_warmup_steps = 100" in said
-    )
+    assert "the value of --train.global_batch_size" in said, said
     assert re.search(r"\d tok/s \(responses\)", said), said
     assert re.search(r"  eta \S+  epoch 1\.\d\d  lr \d\.\d\de-\d\n", said), said
     [job] = Path().glob("**/nodes")
@@ -112,7 +110,7 @@ def test_finetune_answers_in_its_own_flags() -> None:
     assert '"model":"model"' in Path("page.html").read_text()
     assert follow_advice(said) == 3 and "already finished" not in said
     assert "nothing was trained. Raise --train.epochs (and any limit on" in elastic(TUNE)
-    assert "\nstep " in elastic(TUNE.replace("epochs 1", "epochs 2"))
+    assert "\nstep " in elastic(TUNE.replace("epochs 1", "epochs 2 --job.reconfigure"))
     for old, new, expected in [
         (
             "finetune model",

@@ -131,6 +131,7 @@ def test_what_the_script_cannot_honor_is_refused_by_name():
     write_other_model("gpt_neox")
     flags = {
         "--data.mask_prompt": "false",
+        "--sft.packing": "true",
         "--train.global_batch_size": "4",
         "--optimizer.name": "SGD",
         "--checkpoint.initial_load_in_hf": "false",
@@ -189,19 +190,19 @@ def learn_added_tokens(kind, is_tied, nodes=1, flags=""):
     tokenizer.save_pretrained("model")
     rows = [{"instruction": f"<asked>{n}", "output": ["<even>", "<odd>"][n % 2]} for n in range(8)]
     Path("data.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    said = elastic(f"{SHORT} {flags} --out_dir frozen")
-    assert said.index('generate them: "<odd>", "<even>". Start') < said.index(" tok/s"), said
-    advice = re.findall(r"--lora.trainable_token_indices \S+", said)
-    assert advice == ["--lora.trainable_token_indices 258:260"], said
-    said = elastic(f"{SHORT} {flags} {advice[0]} --standalone {nodes} --min-nodes {nodes}")
+    said = elastic(f"{SHORT} {flags} --standalone {nodes} --min-nodes {nodes}")
     assert "generate them" not in said, said
     tuned = peft.PeftModel.from_pretrained(model, result_folder(said))
     logits = tuned(torch.tensor([[1, 2]])).logits[0, -1, 258:]
     assert logits.sort().values.diff().min() > 1e-3, logits
+    # The job keeps its rows, also for data without those tokens.
+    Path("data.jsonl").write_text('{"instruction": "Say yes.", "output": "yes"}\n' * 8)
+    again = f"{SHORT} {flags} --train.max_steps 9 --job.reconfigure --data.val_split_fraction 0"
+    assert result(elastic(again))[0] == 9
 
 
 @pytest.mark.parametrize("kind", ["llama", "gpt_neox"])
-def test_untrained_tokens_get_a_warning_whose_advice_trains_them(kind):
+def test_lora_trains_the_rows_of_untrained_tokens(kind):
     learn_added_tokens(kind, is_tied=False)
 
 

@@ -101,7 +101,8 @@ def test_a_dataset_on_the_hub_trains_like_its_files(hub: pytest.MonkeyPatch) -> 
     )
     for name in ("some/plain/all", "some/parts/b/train", "mhenrichsen/alpaca_2k_test/data"):
         write_records(f"hub/datasets/{name}.jsonl")
-    write_records("hub/datasets/some/parts/b/test.jsonl", 7)
+    held_out = (json.dumps({"instruction": f"test {n}", "output": "yes"}) for n in range(7))
+    Path("hub/datasets/some/parts/b/test.jsonl").write_text("\n".join(held_out))
     Path("hub/datasets/some/parts/README.md").write_text(card)
     tune = f"finetune model {SMALL} --fresh --data"
     local = result(elastic(f"{tune} data.jsonl"))
@@ -151,7 +152,8 @@ def test_a_batch_of_examples_makes_the_updates_of_litgpt() -> None:
         print(json.dumps({"instruction": "long " * 100, "output": "yes"}), file=file)
     line = (
         "finetune model --data data.jsonl --data.val_split_fraction 0 --train.epochs 1 "
-        "--train.global_batch_size 64 --train.micro_batch_size 4 --train.max_seq_length 2048"
+        "--train.global_batch_size 64 --train.micro_batch_size 4 --train.max_seq_length 2048 "
+        "--sft.packing"
     )
     warning = re.search(
         r"only 1 update.* make 7: .* add (--\S+ 64)", elastic(f"{line} --print-config")

@@ -96,7 +96,7 @@ def compare_with_the_engine(seeds: range) -> None:
         data = records.write(rows, draw.choice(records.CONTAINERS))
         length = draw.choice([200, 8192, 8192])
         wanted, error = records.prepare(str(ELASTIC), data, length)
-        line = f"--data {data} --max_seq_length {length}"
+        line = f"--data {data} --max_seq_length {length} --columns template_check="
         if error:
             with pytest.raises(ValueError) as refusal:
                 trainer_arguments(line)

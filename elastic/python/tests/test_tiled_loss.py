@@ -256,8 +256,8 @@ def write_9b(tokens):
     config = transformers.Qwen3_5Config(text_config=text, vision_config=vision, dtype="bfloat16")
     config.save_pretrained("model")
     write_tokenizer("model")
-    record = json.dumps({"instruction": "q", "output": "a" * (tokens - 20)})
-    Path("data.jsonl").write_text(f"{record}\n" * 20)
+    records = ({"instruction": chr(97 + n), "output": "a" * (tokens - 20)} for n in range(20))
+    Path("data.jsonl").write_text("".join(f"{json.dumps(record)}\n" for record in records))
 
 
 def plan_on_l40s(arguments):

@@ -116,7 +116,8 @@ def test_a_plan_judges_the_job_in_a_bucket_but_not_its_hold():
     elastic(f"run {TINY} {job} 2 --standalone 1")
     assert "nodes would train nothing" in elastic(f"plan {PLANNED} {job} 2")
     boto3.client("s3").put_object(Bucket="my-bucket", Key="run/.hold", Body=b"held")
-    said = elastic(f"plan {PLANNED} {job} 8")
+    assert re.search("would refuse.*would jump back up", elastic(f"plan {PLANNED} {job} 8"))
+    said = elastic(f"plan {PLANNED} {job} 8 --job.reconfigure")
     assert "75% of these steps and costs remain" in said and "refuse" not in said
     assert re.search(
         "would refuse.*--job.reconfigure", elastic(f"plan {PLANNED} {job} 8 --optimizer.lr 1")

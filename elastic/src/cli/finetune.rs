@@ -19,19 +19,19 @@ Flags, as LitGPT spells them:
   --lora_key, --lora_projection, --lora_mlp, --lora_head BOOL   [false]
   --train.epochs N                     [5, unless --train.max_steps is given]
   --train.max_steps N
-  --train.max_seq_length N             [the longest example, up to 2048]
-  --sft.examples_per_step N            Examples per step, like LitGPT's global batch
-  --train.global_batch_size N          Packed sequences per step, without that flag [16]
+  --train.max_seq_length N             Truncates examples [they stay whole]
+  --train.global_batch_size N          Examples per step [16]
+  --sft.examples_per_step N            The same on average, packed into fewer sequences
   --train.micro_batch_size N           [1]
   --train.learning_rate LR             [2e-4, or 2e-5 without LoRA]
-  --train.lr_warmup_steps N            [100]
+  --train.lr_warmup_steps N            [a tenth of the steps, up to 200]
   --train.max_norm X                   Gradient clipping [inf, which is off]
   --train.save_interval N, --train.log_interval N
   --eval.interval N, --eval.max_iters N, --optimizer NAME, --seed N
   --config FILE                        A LitGPT YAML file
 
-LitGPT's defaults differ. For its examples, loss mask, batches and learning rate, add:
-  --data.prompt_style alpaca --data.mask_prompt false --sft.no_packing --train.learning_rate 1e-3
+LitGPT's defaults differ. For its examples, loss mask and learning rate, add:
+  --data.prompt_style alpaca --data.mask_prompt false --train.learning_rate 1e-3
 
 transformers' Trainer trains a model that the built-in engine lacks. By default, all linear layers
 then get adapters. Flags that it cannot honor are refused.
@@ -45,8 +45,7 @@ Every flag and setting of `elastic run` works too, and takes precedence:
   --print-examples [N]                 Print what is trained on
 
 Example:
-  elastic finetune HuggingFaceTB/SmolLM2-135M-Instruct --data alpaca.json \\
-    --sft.examples_per_step 16 --train.lr_warmup_steps 5";
+  elastic finetune HuggingFaceTB/SmolLM2-135M-Instruct --data alpaca.json";
 
 /// Arguments of `elastic finetune`.
 #[derive(Clone, Debug, Args)]

@@ -6,8 +6,7 @@ use common::print::quoted;
 use config::{
     Keys,
     import::{
-        finetune_keys, flag_advice, flags_by_key, litgpt_names, prefer_automatic_layout,
-        pretrain_keys,
+        finetune_keys, flag_advice, flags_by_key, follow_stored_job, litgpt_names, pretrain_keys,
     },
     value::Value,
 };
@@ -247,10 +246,8 @@ fn unknown_flag(command: &str, flag: &str) -> String {
 fn add_keys(run: &mut RunArgs, flags: &[(String, String)], finetunes: bool) -> Result<()> {
     let translate = if finetunes { finetune_keys } else { pretrain_keys };
     let (mut keys, mut notes) = translate(flags, &run.keys())?;
-    let mut automatic = keys.clone();
-    if finetunes {
-        prefer_automatic_layout(&mut automatic, &run.keys(), run.fresh);
-    }
+    let mut automatic =
+        if finetunes { follow_stored_job(&mut keys, &run.keys(), run.fresh) } else { keys.clone() };
     if !run.print_config {
         keys = automatic;
     } else if automatic != keys {

@@ -28,10 +28,6 @@ macro_rules! frozen {
             pub $section: $Section,
         )+}
 
-        /// The number of keys.
-        #[cfg(test)]
-        pub(super) const COUNT: usize = [$($(stringify!($key),)+)+].len();
-
         impl Config {
             /// The internal configuration, with defaults for newer keys.
             pub(crate) fn widen(&self) -> config::Config {

@@ -9,7 +9,7 @@ use super::{
     flags::{Flags, argument},
     litgpt,
 };
-use crate::{Config, Keys, Start, machine, value::Value};
+use crate::{Config, Keys, Resolved, Start, machine, value::Value};
 
 /// LitGPT's switches, their defaults, and the layers that they give adapters.
 pub(super) const TARGETS: [(&str, bool, &str); 6] = [
@@ -31,9 +31,6 @@ pub(super) fn use_litgpt_defaults(import: &mut Import) -> Result<()> {
         "the loss as a mean of micro-batch means: it is the mean over a step's tokens".to_owned(),
         "the random validation split: evenly spaced records are held out".to_owned(),
     ];
-    if import.peek("train.max_seq_length").is_none() {
-        differences.push("examples of any length: beyond 2048 tokens, set training.seq_len".into());
-    }
     if import.theirs.keys().any(|key| key.starts_with("lora_") || key == "quantize") {
         import.default_to("lora_r", "8");
     } else {
@@ -151,7 +148,14 @@ pub fn finetune_keys(
     import.default_to("precision", if machine::has_gpu() { "bf16-mixed" } else { "32-true" });
     import.default_to("logger_name", "tensorboard");
     let names_targets = TARGETS.iter().any(|(switch, ..)| import.peek(switch).is_some());
+    let has_warmup = import.peek("train.lr_warmup_steps").is_some();
     litgpt::convert(&mut import)?;
+    if !has_warmup {
+        import.ours.remove("lr_scheduler.warmup_steps");
+    }
+    if !counts_examples {
+        import.set("sft.packing", false)?;
+    }
     // Convert a `--config` file again with LitGPT's defaults, only to report the differences.
     if let Some(theirs) = &mut with_litgpt_defaults {
         theirs.skipped.clear();
@@ -192,18 +196,39 @@ pub fn finetune_keys(
     Ok(flags.finish(import))
 }
 
+/// Those of a command's translated `keys` and `given` ones that decide what its job starts from.
+fn of_start(keys: &[String], given: &[String], is_fresh: bool) -> Option<Resolved> {
+    let names = ["job.dump_folder", "checkpoint.folder", "checkpoint.load_step"];
+    let is_wanted = |key: &str| names.contains(&key) || key.starts_with("checkpoint.initial_load_");
+    let config = Resolved::unchecked(None, &Keys(&[keys, given].concat()).filter(is_wanted))?;
+    Some(Resolved { is_fresh, ..config.into() })
+}
+
+/// Adapts the translated `keys` to the job that they continue, and returns those with the layout to
+/// train with. A job that packs its examples goes on doing so.
+pub fn follow_stored_job(keys: &mut Vec<String>, given: &[String], is_fresh: bool) -> Vec<String> {
+    let resolved = of_start(keys, given, is_fresh);
+    let start = resolved.as_ref().map_or(Start::New, Resolved::start);
+    // In a bucket, this `--fresh` may have created the job that is there.
+    let applied = resolved.and_then(|it| it.start_if_applied()).map(|(start, _)| start);
+    let earlier = applied.as_ref().unwrap_or(&start).earlier_job();
+    if earlier.is_some_and(|job| job.sft.enable && job.sft.packing) {
+        *keys = Keys(keys).filter(|key| key != "sft.packing");
+    }
+    let mut automatic = keys.clone();
+    prefer_automatic_layout(&mut automatic, given, start.own_job());
+    automatic
+}
+
 /// Replaces LitGPT's layout in the translated `keys` by the automatic one, which gives the same
 /// results. A new job gets it if no `given` key concerns the layout, and a stored job if it has it.
-pub fn prefer_automatic_layout(keys: &mut Vec<String>, given: &[String], is_fresh: bool) {
+fn prefer_automatic_layout(keys: &mut Vec<String>, given: &[String], job: Option<&Config>) {
     const SHARDING: &str = "parallelism.sharding";
     const MODE: &str = "activation_checkpoint.mode";
-    let of_start = ["job.dump_folder", "checkpoint.folder", "checkpoint.load_step"];
-    let start = Keys(&[keys, given].concat()).filter(|key| of_start.contains(&key));
     let is_given = |prefixes: &[&str]| {
         !Keys(given).filter(|key| prefixes.iter().any(|prefix| key.starts_with(prefix))).is_empty()
     };
-    let Ok(config) = Config::load(None, &start) else { return };
-    let [shards, recomputes] = match Start::read(&config, is_fresh).own_job() {
+    let [shards, recomputes] = match job {
         None => [!is_given(&["parallelism.", "activation_checkpoint."]); 2],
         Some(job) => {
             let of_script = job.trainer_argument("activation_checkpointing");

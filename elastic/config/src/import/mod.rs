@@ -23,7 +23,7 @@ use common::error::describe;
 
 pub use self::{
     datasets::path as data_path,
-    finetune::{finetune_keys, prefer_automatic_layout},
+    finetune::{finetune_keys, follow_stored_job},
     litgpt::flags_by_key,
     litgpt_models::litgpt_names,
     pretrain::pretrain_keys,
@@ -272,7 +272,7 @@ mod tests {
                     lora_value: false\nlora_head: true\ntrain: {epochs: 2}\n\
                     data: {class_path: litgpt.data.JSON, init_args: {json_path: a.json}}";
         let (toml, skipped) = convert(yaml).unwrap();
-        assert_eq!(skipped.len(), 4, "the loss, the split, the length and the logger: {skipped:?}");
+        assert_eq!(skipped.len(), 3, "the loss, the split and the logger: {skipped:?}");
         for part in [
             "[sft]\nenable = true\nprompt_style = \"alpaca\"\nmask_prompt = false\npacking = false",
             "dump_folder = \"out/finetune/lora\"",
@@ -321,11 +321,14 @@ mod tests {
         let flags = [("config".into(), file.path().display().to_string())];
         let (keys, notes) = finetune_keys(&flags, &["--lora.merge=false".into()]).unwrap();
         let sft = Vec::from_iter(keys.iter().filter(|key| key.starts_with("--sft.")));
-        assert_eq!(sft, ["--sft.enable=true", "--sft.val_split_fraction=0.05"]);
+        assert_eq!(
+            sft,
+            ["--sft.enable=true", "--sft.packing=false", "--sft.val_split_fraction=0.05"]
+        );
         assert_eq!(
             notes[0],
             "elastic finetune has other defaults than LitGPT; for LitGPT's, give a new job \
-             --optimizer.lr=0.001 --sft.mask_prompt=false --sft.packing=false \
+             --lr_scheduler.warmup_steps=100 --optimizer.lr=0.001 --sft.mask_prompt=false \
              --sft.prompt_style=alpaca --validation.freq=100"
         );
     }
@@ -339,7 +342,7 @@ mod tests {
                 [("checkpoint_dir", "m"), ("data", "Alpaca"), ("devices", "2"), ("out_dir", &out)];
             let flags = flags.map(|(flag, value)| (flag.into(), value.into()));
             let (mut keys, _) = finetune_keys(&flags, given).unwrap();
-            prefer_automatic_layout(&mut keys, given, false);
+            let mut keys = follow_stored_job(&mut keys, given, false);
             keys.retain(|key| key.contains(".sharding") || key.contains(".mode="));
             keys.join(" ")
         };

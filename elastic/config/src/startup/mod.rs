@@ -262,6 +262,12 @@ impl Start {
         }
     }
 
+    /// The stored configuration of whichever job is continued, also by a branch.
+    #[must_use]
+    pub fn earlier_job(&self) -> Option<&Config> {
+        self.earlier()?.job.as_ref()
+    }
+
     /// The checkpoint that is continued.
     #[must_use]
     pub fn checkpoint(&self) -> Option<&Path> {
@@ -285,8 +291,7 @@ impl Start {
     /// The commits of the hub's datasets that the job stays on.
     #[must_use]
     pub fn dataset_commits(&self) -> &[String] {
-        let job = self.earlier().and_then(|earlier| earlier.job.as_ref());
-        job.map_or(&[], |job| &job.training.dataset_commits.0)
+        self.earlier_job().map_or(&[], |job| &job.training.dataset_commits.0)
     }
 }
 

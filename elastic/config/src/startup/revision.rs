@@ -42,7 +42,7 @@ impl Start {
     /// `config` with the revision that its job records.
     #[must_use]
     pub fn with_revision(&self, config: &Config) -> Config {
-        let recorded = match self.earlier().and_then(|earlier| earlier.job.as_ref()) {
+        let recorded = match self.earlier_job() {
             Some(earlier_config) => earlier_config.job.revision,
             None => config.has_revisions().then_some(CURRENT),
         };

@@ -3,7 +3,7 @@
 //!
 //! It reads at most `4 * ROWS` rows, whatever the model's size.
 
-use std::{collections::BTreeSet, path::PathBuf};
+use std::{collections::BTreeSet, fmt, path::PathBuf};
 
 use anyhow::Result;
 use datasets::{
@@ -22,7 +22,7 @@ const PIECE: u64 = 1 << 20;
 /// A row is untrained if it is this near to another row, to the mean or to zero, relative to the
 /// usual distance from the mean. A sample of `ROWS` misses the mean by 0.06.
 const NEAR: f32 = 0.1;
-/// The most tokens that the warning names.
+/// The most tokens that a message names.
 const NAMED: usize = 4;
 
 /// A model's frozen output head.
@@ -37,8 +37,27 @@ pub struct Head<'a> {
 
 type Row = Vec<f32>;
 
-/// Returns a warning if the prepared datasets in `folders` train a token with an untrained row.
-pub fn warning(folders: &[PathBuf], head: &Head) -> Result<Option<String>> {
+/// Tokens in the loss whose rows are untrained and frozen. It displays as the advice to train them.
+pub struct Untrained {
+    /// The first few, for a message.
+    pub names: String,
+    /// A value of `lora.trainable_token_indices` with all of them, and with those trained already.
+    pub indices: String,
+}
+
+impl fmt::Display for Untrained {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "the loss has tokens whose output rows are untrained and frozen, so LoRA cannot learn \
+             to generate them: {}. Start again with --fresh --lora.trainable_token_indices {}",
+            self.names, self.indices
+        )
+    }
+}
+
+/// Finds the tokens with an untrained row that the prepared datasets in `folders` train.
+pub fn find(folders: &[PathBuf], head: &Head) -> Result<Option<Untrained>> {
     let tokenizer = folders.iter().find_map(|folder| Tokenizer::of_dataset(folder).ok()?);
     // Token files may come without their tokenizer.
     let tokenizer = tokenizer.unwrap_or(Tokenizer::Byte);
@@ -60,11 +79,7 @@ pub fn warning(folders: &[PathBuf], head: &Head) -> Result<Option<String>> {
         names += &format!(" and {} more", untrained.len() - NAMED);
     }
     let wanted = untrained.iter().map(|id| *id as usize).chain(head.trained.iter().copied());
-    Ok(Some(format!(
-        "the loss has tokens whose output rows are untrained and frozen, so LoRA cannot learn to \
-         generate them: {names}. Start again with --fresh --lora.trainable_token_indices {}",
-        slices(&Vec::from_iter(BTreeSet::from_iter(wanted)))
-    )))
+    Ok(Some(Untrained { names, indices: slices(&Vec::from_iter(BTreeSet::from_iter(wanted))) }))
 }
 
 /// The tokens below `size` that the loss has, in ascending order.

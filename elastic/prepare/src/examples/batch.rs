@@ -61,16 +61,18 @@ impl Batch {
         Some(Self { examples, unit, is_fixed: given.is_some() })
     }
 
-    /// Finds the fewest sequences per step with which no sequence exceeds `max_len` tokens.
+    /// Finds the fewest sequences per step with which no sequence exceeds `max_len` tokens, or
+    /// the longest example if that has more.
     pub(super) fn fit(self, train: &Spool, max_len: usize) -> Result<Fit, Error> {
         let count = train.lengths().len();
-        let tokens = train.lengths().sum::<usize>();
+        let tokens = train.lengths().map(|length| length.min(max_len)).sum::<usize>();
+        let limit = train.lengths().fold(max_len, usize::max);
         let multiples = (self.unit..self.examples).step_by(self.unit).chain([self.examples]);
         let mut fitting = multiples.filter_map(|batch| {
             let sequences = (count * batch).div_ceil(self.examples);
             let longest = (tokens <= sequences * max_len).then(|| train.longest_of(sequences))?;
             let fit = Fit { sequences_per_step: batch, sequences_per_epoch: sequences, longest };
-            (longest <= max_len).then_some(fit)
+            (longest <= limit).then_some(fit)
         });
         let found =
             fitting.next().filter(|it| !self.is_fixed || it.sequences_per_step == self.unit);

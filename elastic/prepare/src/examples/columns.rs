@@ -38,46 +38,60 @@ pub(super) const REJECTED: &str =
 /// The keys and roles of messages that may have other names, like LLaMA-Factory's `tags`.
 const TAGS: [&str; 6] = ["role", "content", "user", "assistant", "tool", "function_call"];
 
-/// Pairs of a field or tag, and its name in the files. An empty name turns the field off.
-pub(super) struct Columns(Vec<(&'static str, String)>);
+/// Pairs of a field or tag, and its name in the files. An empty name turns a field or column off.
+pub(super) struct Columns(Vec<(String, String)>);
 
 impl Columns {
     pub(super) fn parse(entries: &[String]) -> Result<Self, Error> {
         let names = || FIELDS.into_iter().chain(TAGS);
-        let mut pairs: Vec<(&str, String)> = Vec::new();
+        let mut pairs: Vec<(String, String)> = Vec::new();
         for entry in entries {
             let refuse = |why: String| Error::Setting(format!("sft.columns has {entry:?}: {why}"));
-            let pair = entry.split_once('=').and_then(|(field, column)| {
-                Some((names().find(|name| *name == field.trim())?, column.trim().to_owned()))
+            let pair = entry.split_once('=').map(|(field, column)| (field.trim(), column.trim()));
+            let pair = pair.filter(|(field, column)| {
+                column.is_empty() && !field.is_empty() || names().any(|name| name == *field)
             });
-            let Some(pair) = pair else {
+            let Some((field, column)) = pair else {
                 let names = names().collect::<Vec<_>>().join(", ");
                 return Err(refuse(format!("write FIELD=COLUMN, where FIELD is one of {names}")));
             };
-            if pairs.iter().any(|(field, _)| *field == pair.0) {
-                return Err(refuse(format!("{} is named twice", pair.0)));
+            // `output=answer,output=` reads the column `answer`, and leaves the column `output` out.
+            let is_alike = |other: &str| other.is_empty() == column.is_empty();
+            if pairs.iter().any(|(earlier, other)| earlier == field && is_alike(other)) {
+                return Err(refuse(format!("{field} is named twice")));
             }
-            pairs.push(pair);
+            pairs.push((field.into(), column.into()));
         }
         Ok(Self(pairs))
     }
 
     /// The name that `sft.columns` gives a field or tag.
     pub(super) fn mapped(&self, field: &str) -> Option<&str> {
-        self.0.iter().find(|(name, _)| *name == field).map(|(_, column)| column.as_str())
+        let entries = self.0.iter().filter(|(name, _)| *name == field);
+        entries.map(|(_, column)| column.as_str()).max_by_key(|column| column.len())
+    }
+
+    /// Whether `sft.columns` leaves this column out.
+    pub(super) fn is_off(&self, column: &str) -> bool {
+        self.0.iter().any(|(name, other)| other.is_empty() && is_named(column, name))
     }
 
     /// The column of a field. `None` if the field is off, or its column is mapped to another field.
     pub(super) fn of<'a>(&'a self, field: &'a str) -> Option<&'a str> {
-        let is_taken =
-            || self.0.iter().any(|(name, column)| FIELDS.contains(name) && is_named(column, field));
+        let takes = |(name, column): &(String, String)| {
+            FIELDS.contains(&name.as_str()) && is_named(column, field)
+        };
+        let is_taken = || self.0.iter().any(takes) || self.is_off(field);
         self.mapped(field).or_else(|| (!is_taken()).then_some(field)).filter(|it| !it.is_empty())
     }
 
     /// Advice to set `sft.columns` to its present value with these `changes`.
     pub(super) fn advice(&self, changes: &[(&str, &str)]) -> String {
-        let present = self.0.iter().map(|(field, column)| (*field, column.as_str()));
-        let kept = present.filter(|old| changes.iter().all(|new| new.0 != old.0 && new.1 != old.1));
+        let present = self.0.iter().map(|(field, column)| (field.as_str(), column.as_str()));
+        let replaces = |new: &(&str, &str), old: &(&str, &str)| {
+            new == old || !new.1.is_empty() && (new.0 == old.0 || new.1 == old.1)
+        };
+        let kept = present.filter(|old| !changes.iter().any(|new| replaces(new, old)));
         let pairs = kept.chain(changes.iter().copied());
         let pairs = pairs.map(|(field, column)| format!("{field}={:.60}", column.trim()));
         format!("set sft.columns to {:?}", Vec::from_iter(pairs).join(","))

@@ -22,7 +22,8 @@ mod turn;
 mod unread;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeSet, HashMap},
+    hash::{DefaultHasher, Hash, Hasher},
     num::NonZeroU64,
     path::{Path, PathBuf},
     sync::{Mutex, PoisonError, atomic::AtomicU64},
@@ -74,6 +75,8 @@ const RECIPE_VERSION: u32 = 1;
 /// Limits on the records, and their bytes, that are tokenized in one parallel batch.
 const BATCH_RECORDS: usize = 512;
 const BATCH_BYTES: usize = 16 << 20;
+/// The most tokens of a file that is mostly padding, unless the user has chosen the length.
+const MAX_PADDED_TOKENS: usize = 5_000_000_000;
 /// A file in the dataset's folder that reports kept, dropped and truncated records.
 const NOTES_FILE: &str = "records.txt";
 /// An empty file in the dataset's folder, present if no example has a prompt format.
@@ -90,6 +93,10 @@ static REPORTED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 #[derive(Serialize)]
 struct Recipe {
     max_len: usize,
+    /// Set if examples stay whole. They are packed up to this length, and a longer one is alone in
+    /// its sequence, so that it does not enlarge the other steps.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    packed_len: Option<usize>,
     /// Sequences are as long as the longest example, rounded up to a multiple of this.
     multiple: usize,
     mask_prompt: bool,
@@ -112,6 +119,9 @@ struct Recipe {
     /// Affects only a printed note, so it is not in the cache key.
     #[serde(skip)]
     skips_padding: bool,
+    /// The ranks that divide a sequence. A longer sequence than `packed_len` must suit them.
+    #[serde(skip)]
+    tp_times_cp: usize,
 }
 
 /// How the sequence length and the batch size may be adapted to the data.
@@ -123,6 +133,9 @@ pub struct Leeway {
     pub batch_unit: usize,
     /// For an estimate: keep only one record in so many.
     pub sampling: Option<NonZeroU64>,
+    /// If the user has given no length: examples of up to so many tokens stay whole, and a longer
+    /// one is refused. Readers before 8 ignore it.
+    pub whole_up_to: Option<usize>,
 }
 
 /// Prepares the raw files at `path` unless they are cached, and returns the dataset's folder.
@@ -131,7 +144,7 @@ pub fn prepared(
     config: &Config,
     tokenizer: &Tokenizer,
     prompter: &Prompter,
-    Leeway { shrinks, batch_unit, sampling }: Leeway,
+    Leeway { shrinks, batch_unit, sampling, whole_up_to }: Leeway,
     reader: Reader,
 ) -> Result<PathBuf, Error> {
     let columns = &config.sft.columns.0;
@@ -141,16 +154,19 @@ pub fn prepared(
     if reader == Reader::Legacy && (!columns.is_empty() || style == PromptStyle::Plain) {
         let setting = if columns.is_empty() { "sft.prompt_style = plain" } else { "sft.columns" };
         return Err(Error::Setting(format!(
-            "{setting} needs training.dataset_reader = 7, but this job has 1: set that, and \
+            "{setting} needs training.dataset_reader = 8, but this job has 1: set that, and \
              add --job.reconfigure, which starts the epoch over, or --fresh"
         )));
     }
-    let max_len = config.training.seq_len as usize;
+    let seq_len = config.training.seq_len as usize;
+    let whole_up_to = whole_up_to.filter(|_| reader > Reader::Seventh);
+    let max_len = whole_up_to.unwrap_or(seq_len);
     let tp_times_cp = config.parallel().team() as usize;
     let model_vocab = config.shape().ok().map(|shape| shape.vocab_size as u64);
     let recipe = Recipe {
         max_len,
-        multiple: if shrinks { 16 * tp_times_cp } else { max_len },
+        packed_len: whole_up_to.map(|context| context.min(seq_len)),
+        multiple: if shrinks { 16 * tp_times_cp } else { seq_len },
         mask_prompt: config.sft.mask_prompt,
         packing: config.sft.packing,
         validation_fraction: config.sft.val_split_fraction,
@@ -162,6 +178,7 @@ pub fn prepared(
         litgpt: if reader > Reader::Third { config.sft.litgpt_records } else { None },
         sampling,
         skips_padding: config.compaction().is_some(),
+        tp_times_cp,
     };
     let cache_key = |inputs: &[Input]| {
         let inputs: Vec<_> = inputs.iter().map(|input| &input.stamp).collect();
@@ -206,13 +223,25 @@ pub fn prepared(
             unseen: forms.columns.named(),
             is_plain: true,
             records: 0,
-            is_counted: false,
+            numbers: HashMap::new(),
+            latest: None,
             seen: 0,
         };
+        listing.check_held_out(reader)?;
         let (sources, mut lines) = builder.read_all(listing)?;
+        if reader > Reader::Seventh {
+            if let Some(why) = builder.notes.refusal(max_len, &forms.columns) {
+                return Err(Error::input(path, why));
+            }
+            if let Some(why) = whole_up_to.and_then(|limit| builder.notes.too_long(limit)) {
+                return Err(Error::input(path, why));
+            }
+            lines.extend(builder.drop_trained_copies());
+        }
         let unseen = |column| format!("sft.columns names {column:?}, which no record has");
         lines.extend(builder.unseen.iter().map(unseen).chain(builder.notes.lines(max_len)));
         lines.extend(builder.long_factors_note());
+        lines.extend(recipe.packed_len.and_then(|usual| builder.notes.longest_beyond(usual)));
         lines.iter().for_each(|line| note(line));
         builder.check(path)?;
         let lines = [builder.notes.totals()].into_iter().chain(lines);
@@ -254,9 +283,12 @@ struct Builder<'a> {
     unseen: Vec<&'a str>,
     /// See [`PLAIN_FILE`].
     is_plain: bool,
-    /// The number of records that have given examples, and whether the latest is among them.
+    /// The number of records that have given examples. From reader 8 on, copies do not count.
     records: u32,
-    is_counted: bool,
+    /// The number of each such record, by the hash of its tokens.
+    numbers: HashMap<u64, u32>,
+    /// The number of the latest record, if it has given examples.
+    latest: Option<u32>,
     /// The number of records that were read, also if the sample leaves them out.
     seen: u64,
 }
@@ -368,7 +400,7 @@ impl Builder<'_> {
         };
         let encoded: Vec<_> = batch.par_iter().map(encode).collect();
         for ((place, record), outcome) in batch.iter().zip(encoded) {
-            self.is_counted &= matches!(record, Record::Part(_));
+            self.latest.take_if(|_| !matches!(record, Record::Part(_)));
             if let Record::Current(fields) | Record::Part(fields) = record {
                 self.unseen.retain(|name| !fields.iter().any(|it| records::is_named(&it.0, name)));
             }
@@ -390,18 +422,20 @@ impl Builder<'_> {
                 (true, false) => Some(Remark::WithoutResponse),
                 (false, _) => is_long.then_some(Remark::Truncated),
             });
+            let is_meant = |column: &str| self.forms.columns.is_off(column);
+            remarks.retain(|remark| !remark.doubted_column().is_some_and(is_meant));
             self.notes.add(remarks, *place, path);
             if sequences.is_empty() {
                 continue;
             }
-            if !std::mem::replace(&mut self.is_counted, true) {
-                self.records = self.records.saturating_add(1);
-            }
+            let number = self.latest.unwrap_or_else(|| self.number_of(&sequences));
+            self.latest = Some(number);
             // Rounding up gives even a small file a validation set.
             let held_out = |records: u32| (f64::from(records) * fraction).ceil();
-            let is_held_out = held_out(self.records - 1) < held_out(self.records);
+            let is_held_out = held_out(number) < held_out(number.saturating_add(1));
             let split = if is_held_out { Split::Validation } else { Split::Train };
             self.notes.kept += 1;
+            self.notes.measure(sequences.iter().map(Vec::len).max().unwrap_or(0), *place, path);
             self.is_plain &= is_plain;
             for tokens in sequences {
                 let flagged = |(id, is_response): (u32, bool)| {
@@ -410,10 +444,31 @@ impl Builder<'_> {
                 let mut tokens: Vec<u32> = tokens.into_iter().map(flagged).collect();
                 tokens[0] |= STARTS | MASKED;
                 let spool = &mut self.spools[split as usize];
-                spool.push(&tokens, self.records - 1).map_err(Error::write(self.staging.path()))?;
+                spool.push(&tokens, number).map_err(Error::write(self.staging.path()))?;
             }
         }
         Ok(())
+    }
+
+    /// The number of a new record, which decides its split. A copy gets that of the original.
+    fn number_of(&mut self, sequences: &impl Hash) -> u32 {
+        let mut number = self.records;
+        if self.forms.reader > Reader::Seventh {
+            let mut hasher = DefaultHasher::new();
+            sequences.hash(&mut hasher);
+            number = *self.numbers.entry(hasher.finish()).or_insert(number);
+        }
+        self.records = self.records.max(number.saturating_add(1));
+        number
+    }
+
+    /// Removes the records of held-out files that are also trained on, and returns a note.
+    fn drop_trained_copies(&mut self) -> Option<String> {
+        let [trained, held_out] = &mut self.spools;
+        let dropped = held_out.remove_records_of(trained);
+        let examples = counted(dropped, "held-out example");
+        (dropped > 0)
+            .then(|| format!("left {examples} out of validation, as copies are trained on"))
     }
 
     /// A note if long examples force LongRoPE's long factors on the short examples too.
@@ -443,6 +498,31 @@ impl Builder<'_> {
         Err(Error::input(path, format!("has no example to train on: {why}")))
     }
 
+    /// Refuses a token file that a few long examples would fill with padding. `sequences` is their
+    /// number, if a batch has fixed it.
+    fn check_padding(
+        &self,
+        seq_len: usize,
+        room: usize,
+        sequences: Option<usize>,
+    ) -> Result<(), Error> {
+        let trained = &self.spools[Split::Train as usize];
+        let tokens = trained.lengths().sum::<usize>();
+        let unpacked = trained.lengths().len();
+        let packed = if self.recipe.packing { unpacked.min(tokens / room) } else { unpacked };
+        let one_in = self.recipe.sampling.map_or(1, |it| it.get() as usize);
+        let stored = sequences.unwrap_or(packed) * seq_len;
+        if stored * one_in <= MAX_PADDED_TOKENS || stored <= 4 * tokens {
+            return Ok(());
+        }
+        Err(Error::Setting(format!(
+            "{}, so the prepared data would take {} GB: remove the longest records, or set \
+             training.seq_len to the length at which to truncate them",
+            self.notes.longest_beyond(room).unwrap_or_default(),
+            4 * stored * one_in / 1_000_000_000
+        )))
+    }
+
     /// Chooses the sequence length, packs both splits into token files, and publishes the dataset.
     fn publish(
         mut self,
@@ -455,23 +535,31 @@ impl Builder<'_> {
         let vocab_size = recipe.model_vocab.filter(fits).unwrap_or_else(|| tokenizer.vocab_size());
         let longest = self.spools.iter().flat_map(Spool::lengths).max().unwrap_or(1);
         let trained = &self.spools[Split::Train as usize];
-        let short = recipe.short_context.filter(|it| longest <= *it);
-        let can_shrink = recipe.multiple < recipe.max_len;
-        let max_len = if can_shrink { short.unwrap_or(recipe.max_len) } else { recipe.max_len };
+        let usual = recipe.packed_len.unwrap_or(recipe.max_len);
+        let (limit, multiple) = match longest > usual {
+            true => (recipe.max_len, 16 * recipe.tp_times_cp),
+            false => (usual, recipe.multiple),
+        };
+        let short = recipe.short_context.filter(|it| longest <= *it && *it < limit);
+        let max_len = if multiple < limit { short.unwrap_or(limit) } else { limit };
+        let room = usual.min(max_len);
         if let Some(short) = short.filter(|it| *it < max_len) {
             note(&format!(
                 "training.seq_len = {max_len} selects LongRoPE's long factors, but transformers uses \
                  the short ones for these examples: lower it to {short}"
             ));
         }
-        let fitted = recipe.batch.map(|batch| batch.fit(trained, max_len)).transpose()?;
+        let fitted = recipe.batch.map(|batch| batch.fit(trained, room)).transpose()?;
         let batch = fitted.map(|fit| fit.sequences_per_step);
         Counts { examples: trained.lengths().len(), batch }.write(out)?;
         let longest = fitted.map_or(longest, |fit| fit.longest.max(longest));
-        let seq_len = longest.next_multiple_of(recipe.multiple).min(max_len);
+        let seq_len = longest.next_multiple_of(multiple).min(max_len);
+        if seq_len > usual {
+            self.check_padding(seq_len, room, fitted.map(|fit| fit.sequences_per_epoch))?;
+        }
         let mut write = |split: Split, packing, batch| {
             let path = self.staging.path().join(split.shard_file(0));
-            let layout = Layout { vocab_size, seq_len, packing, batch };
+            let layout = Layout { vocab_size, seq_len, room: room.min(seq_len), packing, batch };
             self.spools[split as usize].write(&path, layout).map_err(Error::write(&path))
         };
         let configured = if recipe.packing { Packing::Tight } else { Packing::None };

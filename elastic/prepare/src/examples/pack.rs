@@ -31,6 +31,8 @@ pub(super) struct Spool {
 pub(super) struct Layout {
     pub(super) vocab_size: u64,
     pub(super) seq_len: usize,
+    /// The most tokens that [`Packing::Tight`] puts together. A longer example stays alone.
+    pub(super) room: usize,
     pub(super) packing: Packing,
     /// Empty sequences fill the last batch of this size.
     pub(super) batch: usize,
@@ -61,6 +63,15 @@ impl Spool {
         tokens.iter().try_for_each(|token| self.file.write_all(&token.to_le_bytes()))
     }
 
+    /// Removes the examples of the records that `other` has too, and returns their number. Nothing
+    /// may be pushed afterwards.
+    pub(super) fn remove_records_of(&mut self, other: &Self) -> usize {
+        let (unwanted, before) = (BTreeSet::from_iter(&other.records), self.examples.len());
+        let all = self.examples.iter().copied().zip(self.records.iter().copied());
+        (self.examples, self.records) = all.filter(|(_, it)| !unwanted.contains(it)).unzip();
+        before - self.examples.len()
+    }
+
     pub(super) fn lengths(&self) -> impl ExactSizeIterator<Item = usize> {
         self.examples.iter().map(|(_, length)| *length)
     }
@@ -75,7 +86,7 @@ impl Spool {
     pub(super) fn write(&mut self, path: &Path, layout: Layout) -> io::Result<(Header, Vec<u32>)> {
         self.file.flush()?;
         let mut sequences = match layout.packing {
-            Packing::Tight => best_fit(self.examples.clone(), layout.seq_len),
+            Packing::Tight => best_fit(self.examples.clone(), layout.room),
             Packing::Even(count) => even(self.examples.clone(), count),
             Packing::None => self.examples.iter().map(|example| vec![*example]).collect(),
         };
@@ -125,7 +136,7 @@ fn best_fit(mut examples: Vec<Extent>, seq_len: usize) -> Vec<Vec<Extent>> {
             (seq_len, sequences.len() - 1)
         });
         rooms.remove(&(room, index));
-        rooms.insert((room - length, index));
+        rooms.insert((room.saturating_sub(length), index));
         sequences[index].push((start, length));
     }
     sequences

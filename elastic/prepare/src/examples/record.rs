@@ -16,6 +16,7 @@ use super::{
     columns::{CHOSEN, Columns, REJECTED},
     notes::{Remark, Remarks},
     turn::{Turn, decoded, entries, field, items, wrapped},
+    unread::{ANSWER_NAMES, is_among},
 };
 use crate::{Reader, records::position};
 
@@ -88,20 +89,8 @@ const RESPONSE: [&str; 3] = ["output", "response", "completion"];
 
 impl Record<'_> {
     fn example(&mut self, remarks: &mut Remarks) -> Result<Example> {
-        // KTO's preference data labels an undesirable response as false.
-        for name in ["label", "kto_tag"] {
-            let Some((_, at)) = self.find(&[name]) else { continue };
-            // Compare as text, because CSV has no booleans.
-            let label = self.values[at].to_string().trim().to_lowercase();
-            if label == "false" {
-                remarks.insert(Remark::Rejected(name));
-                return Ok(Example::Empty);
-            }
-            // Without a response, a label of 0 is a class, and needs no warning.
-            if ["0", "0.0"].contains(&&*label) && (self.has(&RESPONSE) || self.has(&MESSAGES)) {
-                remarks.insert(Remark::ZeroLabel(name));
-            }
-            self.used.extend((label == "true").then_some(at));
+        if self.is_rejected(remarks) {
+            return Ok(Example::Empty);
         }
         if self.forms.reader >= Reader::Third
             && let Some(ids) = self.integers("input_ids", None)?
@@ -179,6 +168,34 @@ impl Record<'_> {
         self.conversation(vec![question, Turn::new("assistant", &output)])
     }
 
+    /// KTO's preference data labels an undesirable response as false.
+    fn is_rejected(&mut self, remarks: &mut Remarks) -> bool {
+        for name in ["label", "kto_tag"] {
+            let Some((_, at)) = self.find(&[name]) else { continue };
+            // Compare as text, because CSV has no booleans.
+            let label = self.values[at].to_string().trim().to_lowercase();
+            let is_zero = ["0", "0.0"].contains(&&*label);
+            let is_newer = self.forms.reader > Reader::Seventh;
+            if label == "false" || is_zero && is_newer && name == "kto_tag" {
+                // In other records than TRL's, a column of that name may be the class.
+                let is_kto =
+                    name == "kto_tag" || self.has(&["prompt"]) && self.has(&["completion"]);
+                let is_unclear = is_newer && !is_kto;
+                remarks.insert(match is_unclear {
+                    true => Remark::UnclearLabel(self.names[at].trim().into()),
+                    false => Remark::Rejected(name),
+                });
+                return !is_unclear;
+            }
+            // Without a response, a label of 0 is a class.
+            if is_zero && (self.has(&RESPONSE) || self.has(&MESSAGES)) {
+                remarks.insert(Remark::UnclearLabel(self.names[at].trim().into()));
+            }
+            self.used.extend((label == "true").then_some(at));
+        }
+        false
+    }
+
     /// A tokenized record, with the labels and masks of transformers and TRL.
     fn tokens(&mut self, ids: &[i64]) -> Result<Example> {
         let mut column = |name| self.integers(name, Some(ids.len()));
@@ -226,7 +243,15 @@ impl Record<'_> {
         {
             return Ok(Example::Plain { prompt: String::new(), completion: text(Some(whole))? });
         }
-        let is_set = |at: usize| !self.values[at].is_none();
+        // pandas writes a missing answer as null. But in a table of several forms, a null only
+        // shows that this record has another one.
+        let is_other_answer = |at: usize| {
+            let (name, value) = (&self.names[at], &self.values[at]);
+            let is_answer = is_among(name, ANSWER_NAMES) || is_among(name, CHOSEN);
+            is_answer && !is_blank(value)
+        };
+        let has_other_form = !has_prompt || (0..self.names.len()).any(is_other_answer);
+        let is_set = |at: usize| !self.values[at].is_none() || !has_other_form;
         let has_empty_response = RESPONSE.iter().filter_map(|name| self.index(name)).any(is_set);
         let is_blank_row = !has_prompt
             && (self.values.iter().all(is_blank)
@@ -241,6 +266,12 @@ impl Record<'_> {
         }
         let filled = self.names.iter().zip(&self.values).filter(|(_, value)| !is_blank(value));
         let names: Vec<_> = filled.take(20).map(|(name, _)| format!("{name:.40}")).collect();
+        if let Some(prompt) = self.find(&PROMPT).map(|(_, at)| &self.names[at]) {
+            return format!(
+                "it has the prompt {prompt:?}, but no answer, only {names:?}: add one, remove the \
+                 record, or name its answer with sft.columns, such as \"output=answer\""
+            );
+        }
         format!(
             "it has none of the fields \"messages\", \"instruction\" with \"output\", \"prompt\" \
              with \"completion\", \"input_ids\" or \"text\", only {names:?}: name yours with sft.columns, such as \

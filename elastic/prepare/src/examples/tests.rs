@@ -23,6 +23,7 @@ struct Case {
     config: Config,
     reader: Reader,
     tokenizer: Tokenizer,
+    whole_up_to: Option<usize>,
 }
 
 impl Case {
@@ -33,7 +34,13 @@ impl Case {
         config.training.dataset_cache_folder = path("cache");
         config.training.seq_len = 512;
         fs::write(folder.path().join("template"), template).unwrap();
-        Self { folder, config, reader: Reader::Current, tokenizer: Tokenizer::Byte }
+        Self {
+            folder,
+            config,
+            reader: Reader::Current,
+            tokenizer: Tokenizer::Byte,
+            whole_up_to: None,
+        }
     }
 
     /// With a tokenizer of ASCII, in which `@`, `&` and the EOS token `$` are special.
@@ -61,7 +68,8 @@ impl Case {
             fs::write(path, text).unwrap();
         }
         let prompter = Prompter::new(&self.config, &self.tokenizer).unwrap();
-        let leeway = Leeway { shrinks: true, batch_unit: 2, sampling: None };
+        let leeway =
+            Leeway { shrinks: true, batch_unit: 2, sampling: None, whole_up_to: self.whole_up_to };
         prepared(data.path(), &self.config, &self.tokenizer, &prompter, leeway, self.reader)
             .map_err(|error| error.to_string())
     }
@@ -76,6 +84,19 @@ impl Case {
             }
             Err(why) => (String::new(), why),
         }
+    }
+
+    /// Takes a refusal's advice for training without the doubted columns.
+    fn mean_it(&mut self, refusal: &str) {
+        if let Some((_, advice)) = refusal.split_once("are read now, set sft.columns to ") {
+            let entries = advice.trim_matches('"').split(',');
+            self.config.sft.columns.0 = entries.map(Into::into).collect();
+        }
+    }
+
+    fn accepting_the_template(mut self) -> Self {
+        self.config.sft.columns.0.push("template_check=".into());
+        self
     }
 
     #[track_caller]
@@ -166,7 +187,13 @@ fn each_form_means_what_its_tool_means() {
         "ignored fields: \"chat_template_kwargs.other\"",
     );
     let opens = json!({"messages": [q, a], "chat_template_kwargs": {"suffix": "Reasoning:"}});
-    case.check(opens, "<user>q.<assistant>«a.Reasoning:»", "other tokens than a server's prompt");
+    case.check(opens.clone(), "", "set sft.columns to \"template_check=\"");
+    let accepting = Case::new(CHAT).accepting_the_template();
+    accepting.check(
+        opens,
+        "<user>q.<assistant>«a.Reasoning:»",
+        "other tokens than a server's prompt",
+    );
     case.check(
         json!({"prompt": "q ", "completion": "a"}),
         "q «a»",
@@ -174,8 +201,8 @@ fn each_form_means_what_its_tool_means() {
     );
     case.check(
         json!({"instruction": "q", "prompt": "p", "output": "a"}),
-        plain,
-        "fields: \"prompt\"",
+        "",
+        "set sft.columns to \"prompt=\"",
     );
     case.check(answer(json!({"content": "a", "score": 0})), plain, "fields: \"messages.score\"");
     for (record, cause) in [
@@ -219,6 +246,7 @@ fn columns_and_roles_can_have_other_names() {
     check("instruction=text,output=label", json!({"text": "q", "label": "a"}), plain, "");
     check("messages=log,role=by,content=t,user=C,assistant=A", json!({"log": turns}), plain, "");
     check("system=", json!({"system": "s", "input": "q", "output": "a"}), plain, "\"system\"");
+    check("Input=", json!({"instruction": "q", "Input": "i", "output": "a"}), plain, "\"Input\"");
     check("answer=output", json!({}), "", "write FIELD=COLUMN");
     let record = || json!({"q": "q", "passage": "p", "a": "a"});
     check(
@@ -236,7 +264,9 @@ fn a_typed_table_may_have_spaces_and_short_rows() {
     let read =
         |case: &Case, table: &str| text(&case.prepare(&[("a.csv", table)]).unwrap(), Split::Train);
     let plain = "<user>q.<assistant>«a.»";
-    assert_eq!(read(&case, "instruction,output, label\nq,a, true\n  \nq,bad, FALSE\n"), plain);
+    let mut labelled = Case::new(CHAT);
+    labelled.config.sft.columns.0.push("kto_tag=label".into());
+    assert_eq!(read(&labelled, "instruction,output, label\nq,a, true\n  \nq,bad, FALSE\n"), plain);
     assert_eq!(read(&case, "instruction,output\nq, a\n"), "<user>q.<assistant>« a.»");
     let spaced = "instruction, input, output\nq, , a\n";
     assert_eq!(read(&case, spaced), plain);
@@ -273,7 +303,8 @@ fn a_table_in_one_json_object_is_refused_with_that_cause() {
 fn what_is_dropped_or_truncated_is_counted() {
     let mut case = Case::new(
         "{% for m in messages if m.role != 'tool' %}<{{ m.role }}>{{ m.content.split('</think>')[-1] }}.{% endfor %}{% if add_generation_prompt %}<assistant>{% endif %}",
-    );
+    )
+    .accepting_the_template();
     case.config.training.seq_len = 32;
     let long = "x".repeat(100_000);
     let (_, notes) = case.read(&[
@@ -350,7 +381,7 @@ fn an_answer_follows_a_servers_prompt_or_gets_a_warning() {
         Case::new(&CHAT.replace("%}<assistant>{%", &format!("%}}<assistant>{added}{{%")))
     };
     let plain = || answer(json!({"content": "a"}));
-    let open = with_prompt("<mull>");
+    let open = with_prompt("<mull>").accepting_the_template();
     open.check(plain(), "<user>q.<assistant>«a.»", "from \"<mull>\" of that prompt on: if the");
     let closing = answer(json!({"content": "hm</mull>a"}));
     open.check(closing, "<user>q.<assistant><mull>«hm</mull>a.»", "");
@@ -358,7 +389,7 @@ fn an_answer_follows_a_servers_prompt_or_gets_a_warning() {
     let mut case = with_prompt("<mull></mull>");
     case.check(plain(), "<user>q.<assistant><mull></mull>«a.»", "");
     case.check(weighted(), "<user>q.<assistant>bad.<user>no.<assistant><mull></mull>«a.»", "");
-    for reader in &Reader::ALL[1..] {
+    for reader in &Reader::ALL[2..] {
         case.reader = *reader;
         case.check(plain(), "<user>q.<assistant>«a.»", "training.dataset_reader = 7 trains it");
     }
@@ -382,7 +413,7 @@ fn a_prompt_keeps_its_last_token() {
 }
 
 #[test]
-fn each_answer_ends_with_a_stop_token_or_gets_a_warning() {
+fn each_answer_ends_with_a_stop_token_or_is_refused() {
     let markers = "{% for m in messages %}{{ {'user': '@', 'tool': '&'}.get(m.role, '>') }}\
         {{ m.content }}{% endfor %}{{ '>' if add_generation_prompt }}";
     let blocks = "{% for m in messages %}{% if m.role == 'user' %}{{ m.content }}{% else %}\
@@ -393,6 +424,8 @@ fn each_answer_ends_with_a_stop_token_or_gets_a_warning() {
     };
     Case::with_special_tokens(blocks).check(chat("user"), "q$«a$»r$«a$»", "");
     let case = Case::with_special_tokens(&markers.replace('@', "U"));
+    case.check(chat("user"), "", "an answer has no stop token");
+    let case = case.accepting_the_template();
     case.check(chat("user"), "Uq>«a»Ur>«a$»", "warning: an answer has no stop token");
 
     let mut case = Case::with_special_tokens(markers);
@@ -416,11 +449,11 @@ fn the_prompt_of_a_preference_pair_is_a_chat_only_for_earlier_readers() {
 }
 
 #[test]
-fn an_unread_field_gets_a_warning_unless_it_repeats_the_example() {
-    let case = Case::new(CHAT);
+fn an_unread_field_is_refused_unless_it_repeats_the_example_or_is_left_out() {
+    let mut case = Case::new(CHAT);
     let long = "one two three four five six seven eight";
     let messages = [say("user", long), say("assistant", "a")];
-    for (record, is_warned) in [
+    for (record, is_doubted) in [
         (json!({"messages": messages, "prompt": long}), false),
         (json!({"instruction": long, "output": "a", "text": format!("Q: {long} A: a")}), false),
         (json!({"messages": messages, "prompt": long.replace("one", "One\n")}), false),
@@ -434,10 +467,136 @@ fn an_unread_field_gets_a_warning_unless_it_repeats_the_example() {
         (answer(json!({"content": "a", "thought": long})), true),
         (answer(json!({"content": "a", "images": ["1"]})), true),
     ] {
-        let (_, notes) = case.read(&[record]);
+        let records = [record];
+        (case.reader, case.config.sft.columns.0) = (Reader::Seventh, Vec::new());
+        let (stored, notes) = case.read(&records);
         assert!(notes.contains("ignored fields"), "{notes}");
-        assert_eq!(notes.contains("warning: "), is_warned, "{notes}");
+        assert_eq!(notes.contains("warning: "), is_doubted, "{notes}");
+
+        case.reader = Reader::Current;
+        let (_, said) = case.read(&records);
+        assert_eq!(said.contains("may not be read as you mean it"), is_doubted, "{said}");
+        case.mean_it(&said);
+        let (examples, notes) = case.read(&records);
+        assert!(examples == stored && !notes.contains("warning: "), "{notes}");
     }
+}
+
+#[test]
+fn common_public_layouts_train_without_a_setting() {
+    let (case, long) = (Case::new(CHAT), "one two three four five six seven eight nine");
+    let messages = [say("user", long), say("assistant", "a")];
+    let turns = json!([{"from": "human", "value": long}, {"from": "gpt", "value": "a"}]);
+    for record in [
+        json!({"instruction": long, "input": "", "output": "a", "text": format!("Q: {long} A: a")}),
+        json!({"instruction": long, "context": "", "response": "a", "category": "open_qa"}),
+        json!({"prompt": long, "prompt_id": "f0e37e9f", "messages": messages}),
+        json!({"prompt": long, "prompt_id": "627a", "messages": messages, "category": "Chat"}),
+        json!({"id": "oasst1_5921", "messages": messages, "source": "ai2-adapt-dev/oasst1"}),
+        json!({"messages": messages, "source": "smol-magpie-ultra", "reward_model_score": 0.1}),
+        json!({"id": "QWJhYvA_0", "conversations": turns}),
+        json!({"conversations": turns, "source": "infini-instruct", "score": 5.2}),
+        json!({"conversations": turns, "skip_prompt_formatting": false, "model": null, "idx": 3}),
+        json!({"instruction": long, "output": "a", "data_source": "MATH/PRM-800K", "input": ""}),
+    ] {
+        assert_eq!(case.read(&[record]).0, format!("<user>{long}.<assistant>«a.»"));
+    }
+}
+
+#[test]
+fn a_label_that_may_be_a_class_is_refused_until_the_user_says_what_it_is() {
+    let mut case = Case::new(CHAT);
+    let (yes, no) = ("<user>q.<assistant>«yes.»", "<user>r.<assistant>«no.»");
+    for (good, bad) in [(json!(true), json!(false)), (json!(1), json!(0))] {
+        let records = [
+            json!({"instruction": "q", "output": "yes", "label": good}),
+            json!({"instruction": "r", "output": "no", "label": bad}),
+        ];
+        case.config.sft.columns.0.clear();
+        let (_, said) = case.read(&records);
+        assert!(said.contains("add \"kto_tag=label\"") && said.contains("line 2"), "{said}");
+        case.mean_it(&said);
+        assert_eq!(case.read(&records).0, format!("{yes}\n{no}"));
+        case.config.sft.columns.0 = vec!["kto_tag=label".into()];
+        assert_eq!(case.read(&records).0, yes);
+    }
+}
+
+#[test]
+fn without_a_given_length_examples_stay_whole_and_a_long_one_is_packed_alone() {
+    let mut case = Case::new(CHAT);
+    (case.config.training.seq_len, case.whole_up_to) = (64, Some(256));
+    let record = |length| json!({"instruction": "q", "output": "a".repeat(length)});
+    let lines = |lengths: &[usize]| {
+        [("a.jsonl", String::from_iter(lengths.iter().map(|it| format!("{}\n", record(*it)))))]
+    };
+    let shape = |case: &Case, lengths: &[usize]| {
+        let folder = case.prepare(&lines(lengths)).unwrap();
+        let file = datasets::TokenFile::open_split(&folder, Split::Train).unwrap();
+        let seq_len = u64::from(file.seq_len().unwrap());
+        (file.header().count / seq_len, seq_len, text(&folder, Split::Train).matches("aa").count())
+    };
+    // An example has 20 tokens beside its answer, so two short ones fill a sequence.
+    assert_eq!(shape(&case, &[10, 10, 10, 10, 200]), (3, 224, 120));
+    let why = case.prepare(&lines(&[10, 300])).unwrap_err();
+    assert!(why.contains("1 record of more than 256 tokens") && why.contains("line 2"), "{why}");
+
+    case.config.sft.examples_per_step = Some(4);
+    assert_eq!(shape(&case, &[10, 10, 10, 10, 10, 10, 10, 200]).1, 224);
+    (case.config.sft.examples_per_step, case.reader) = (None, Reader::Seventh);
+    assert_eq!(shape(&case, &[10, 10, 10, 10, 200]), (3, 64, 42));
+}
+
+#[test]
+fn a_missing_answer_is_skipped_or_named() {
+    let (case, answered) = (Case::new(CHAT), json!({"instruction": "q", "output": "a"}));
+    let (examples, notes) =
+        case.read(&[answered, json!({"instruction": "r", "output": null, "id": "x"})]);
+    assert_eq!(examples, "<user>q.<assistant>«a.»");
+    assert!(notes.contains("skipped 1 record without a response"), "{notes}");
+    case.check(json!({"instruction": "r"}), "", "has the prompt \"instruction\", but no answer");
+    case.check(json!({"instruction": "r", "output": null, "answer": "a"}), "", "output=answer");
+}
+
+#[test]
+fn no_record_is_both_trained_and_validated_on() {
+    let mut case = Case::new(CHAT);
+    let lines = |texts: &str| {
+        String::from_iter(texts.chars().map(|it| format!("{{\"text\": \"-{it}\"}}\n")))
+    };
+    let splits = |case: &Case, files: &[(&str, String)]| {
+        let folder = case.prepare(files).unwrap();
+        Split::ALL
+            .map(|split| text(&folder, split).replace(|it: char| !it.is_ascii_lowercase(), ""))
+    };
+    let named = [("dev.jsonl", lines("bc")), ("train.jsonl", lines("ab"))];
+    let copies = [("all.jsonl", lines("aabbcd"))];
+    case.config.sft.val_split_fraction = 0.5;
+    assert_eq!(splits(&case, &named), ["ab", "c"]);
+    assert_eq!(splits(&case, &copies), ["bbd", "aac"]);
+    case.reader = Reader::Seventh;
+    assert_eq!(splits(&case, &named), ["ab", "bc"]);
+    assert_eq!(splits(&case, &copies), ["abd", "abc"]);
+}
+
+#[test]
+fn a_word_in_a_longer_name_does_not_hold_out_most_of_the_data() {
+    let mut case = Case::new(CHAT);
+    let [small, large] = [1, 3].map(|count| "{\"text\": \"abc\"}\n".repeat(count));
+    let is_refused = |case: &Case, name: &str, text: &str| {
+        let error = case.prepare(&[("chats.jsonl", "{\"text\": \"x y\"}\n"), (name, text)]).err();
+        error
+            .inspect(|it| assert!(it.contains("held out for a word in its path"), "{it}"))
+            .is_some()
+    };
+    assert!(is_refused(&case, "unit_test_generation.jsonl", &large));
+    assert!(is_refused(&case, "test_driven/a.jsonl", &large));
+    assert!(!is_refused(&case, "unit_test_generation.jsonl", &small));
+    for usual in ["test.jsonl", "validation/a.jsonl", "test-00000-of-00001.jsonl", "devset.jsonl"] {
+        assert!(!is_refused(&case, usual, &large), "{usual}");
+    }
+    case.reader = Reader::Seventh;
+    assert!(!is_refused(&case, "unit_test_generation.jsonl", &large));
 }
 
 #[test]
@@ -474,14 +633,19 @@ fn loss_mask_is_read_from_parquet_and_arrow_files() {
 }
 
 #[test]
-fn a_damaged_prompt_gets_a_warning() {
-    let case = Case::new(CHAT);
-    for (prompt, warning) in
-        [("", "the prompt is empty"), ("[{'role': 'user', 'content': 'q'}]", "looks like messages")]
-    {
-        let example = format!("<user>{prompt}.<assistant>«a.»");
-        case.check(json!({"prompt": prompt, "output": "a"}), &example, warning);
-    }
+fn an_empty_prompt_gets_a_warning() {
+    let record = json!({"prompt": "", "output": "a"});
+    Case::new(CHAT).check(record, "<user>.<assistant>«a.»", "the prompt is empty");
+}
+
+#[test]
+fn messages_in_pythons_notation_are_refused_unless_they_are_meant_as_text() {
+    let (mut case, prompt) = (Case::new(CHAT), "[{'role': 'user', 'content': 'q'}]");
+    let record = json!({"prompt": prompt, "output": "a"});
+    let (examples, said) = case.read(std::slice::from_ref(&record));
+    assert!(examples.is_empty() && said.contains("instead of to_csv"), "{said}");
+    case.mean_it(&said);
+    case.check(record, &format!("<user>{prompt}.<assistant>«a.»"), "");
 }
 
 #[test]

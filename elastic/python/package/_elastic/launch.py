@@ -94,6 +94,8 @@ class Launch:
     has_weights: bool = True
     # The version that `read_examples` has chosen, if the script left that to it.
     reader: int | None = None
+    # The untrained rows that the script has chosen to train beside its adapters.
+    token_rows: str = ""
     # Whether `Pretrained.tile_loss` has taken effect.
     tiles_loss: bool = False
 

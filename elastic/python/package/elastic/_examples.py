@@ -15,9 +15,16 @@ import torch
 
 from _elastic import launch, native
 
+from ._process import warn
+
 # The readers of raw files are in the `elastic` binary, and not in the extension module.
 PROGRAM = Path(native.__file__).with_name("bin") / "elastic"
-NEWEST_READER = 7
+NEWEST_READER = 8
+# The first reader that keeps examples whole and minds untrained tokens, and
+# the length of sequences otherwise.
+WHOLE_READER, USUAL_LENGTH = 8, 2048
+# A tokenizer without a limit has a `model_max_length` of 1e30.
+LONGEST_CONTEXT = 1 << 24
 # Files of a prepared dataset: the notes on its records, and the record of each training example.
 NOTES_FILE, RECORDS_FILE, PLAIN_FILE = "records.txt", "records.u32", "plain"
 # The argument to show for each engine key in the binary's messages. A script cannot set keys.
@@ -42,12 +49,14 @@ class Examples(torch.utils.data.Dataset[dict[str, list[int]]]):
         folder: str,
         max_length: int,
         chat_template: str | None,
+        reader: int,
         held_out: bool = False,
         indices: Sequence[int] | None = None,
     ) -> None:
         self.chat_template = chat_template
         self._folder = folder
-        self._arguments = (folder, max_length, chat_template)
+        self._arguments = (folder, max_length, chat_template, reader)
+        self._reader = reader
         self._held_out = held_out
         self._file = native.Examples(folder, max_length, held_out)
         self._indices = range(len(self._file)) if indices is None else indices
@@ -90,30 +99,54 @@ class Examples(torch.utils.data.Dataset[dict[str, list[int]]]):
         chosen: list[int] = indices[is_held_out].tolist()
         return chosen
 
-    def _untrained_tokens(self, model: Any) -> str | None:
-        """A warning if the loss has tokens whose output rows are frozen and untrained."""
+    def untrained_tokens(self, model: Any) -> str:
+        """The tokens in the loss whose output rows are untrained, for `Pretrained.lora_tokens`."""
+        run = launch.current
+        if run and run.stored and run.stored.has_trained:
+            # The job's checkpoints have the rows that it began with, whatever its data is now.
+            indices = run.stored.facts.get("token_rows", "")
+        elif self._reader < WHOLE_READER:
+            # So does a rollback of an older job.
+            indices = ""
+        else:
+            head = None if run and not run.has_weights else model.get_output_embeddings()
+            found = self._find_untrained(head, [])
+            indices = found[1] if found else ""
+        if run:
+            run.token_rows = indices
+        return indices
+
+    def _find_untrained(self, head: Any, trained: list[int]) -> tuple[str, str] | None:
+        if type(head) is not torch.nn.Linear or head.weight.is_meta:
+            return None
+        rows = head.weight
+        return native.untrained_tokens(
+            self._folder, len(rows), trained, lambda ids: rows[ids].float().tolist()
+        )
+
+    def _check_tokens(self, model: Any) -> None:
+        """Refuses a frozen head that cannot learn a token, unless the script trains other rows."""
         head = getattr(model, "get_output_embeddings", lambda: None)()
         # PEFT's layer for `trainable_token_indices` wraps the head.
         adapter = getattr(head, "token_adapter", None)
         trained = [n for ids in adapter.token_indices.values() for n in ids] if adapter else []
         head = adapter.base_layer if adapter else head
-        if type(head) is not torch.nn.Linear or head.weight.is_meta:
-            return None
-        if any(weight.requires_grad for weight in head.parameters()):
-            return None
-        rows = head.weight
-        warning = native.untrained_tokens(
-            self._folder, len(rows), trained, lambda ids: rows[ids].float().tolist()
-        )
-        if warning and not (launch.current and launch.current.is_finetune):
+        if head is None or any(weight.requires_grad for weight in head.parameters()):
+            return
+        if not (found := self._find_untrained(head, trained)):
+            return
+        message, indices = found
+        if not (launch.current and launch.current.is_finetune):
             # A script cannot set keys.
             # With a plain list, PEFT would train only the embedding's rows, and not the head's.
-            advice, _, indices = warning.partition("--lora.trainable_token_indices ")
-            warning = (
-                f"{advice}and the starter's --lora_trainable_token_indices {indices}, or with "
+            message = (
+                f"{message.partition('--lora.trainable_token_indices')[0]}and the starter's "
+                f"--lora_trainable_token_indices {indices}, or with "
                 f'LoraConfig(trainable_token_indices=source.lora_tokens("{indices}"))'
             )
-        return warning
+        if not trained and self._reader >= WHOLE_READER:
+            raise ValueError(message)
+        warn(message)
 
     def _description(self) -> dict[str, object]:
         """What a model's description says about its data. See `description.py`."""
@@ -131,7 +164,8 @@ def read_examples(
     data: str | os.PathLike[str],
     tokenizer: Any,
     *,
-    max_length: int = 2048,
+    max_length: int | None = None,
+    context_length: int | None = None,
     columns: str = "",
     pretraining: bool = False,
     reader: int | None = None,
@@ -146,7 +180,10 @@ def read_examples(
             cut into sequences, as for `elastic pretrain`.
         tokenizer: A fast tokenizer of transformers. Its chat template formats the examples. If it
             has none, they get Alpaca's prompt.
-        max_length: The number of tokens at which an example is truncated.
+        max_length: The number of tokens at which an example is truncated. By default, examples stay
+            whole, and text is cut into sequences of 2048 tokens.
+        context_length: The most tokens that the model takes. Without `max_length`, a longer example
+            is an error. The default is the tokenizer's `model_max_length`.
         columns: Other names for the records' fields, such as `"instruction=question,output=reply"`.
         pretraining: Whether to join the `text` of all records and cut it into sequences, instead
             of making one example of each record.
@@ -159,16 +196,17 @@ def read_examples(
         A PyTorch dataset of dicts with `input_ids` and `labels`. Its attribute `chat_template` is
         the template that formatted them. Its method `split(fraction, limit=-1)` returns a training
         set, and a validation set of at most `limit` examples. Those come from the held-out files,
-        or else from that fraction of the records.
+        or else from that fraction of the records. `untrained_tokens(model)` gives the indices for
+        `Pretrained.lora_tokens` without which LoRA could not learn all tokens in the loss.
 
     Example:
         ```python
-        examples = elastic.read_examples("chats.jsonl", tokenizer, max_length=1024, reader=7)
+        examples = elastic.read_examples("chats.jsonl", tokenizer, max_length=1024, reader=8)
         collator = transformers.DataCollatorForSeq2Seq(tokenizer)
         batch = collator([examples[0], examples[1]])
         ```
     """
-    if not isinstance(max_length, int) or max_length < 2:
+    if max_length is not None and (not isinstance(max_length, int) or max_length < 2):
         raise ValueError(f"max_length must be an integer of at least 2, not {max_length!r}")
     if not getattr(tokenizer, "is_fast", False):
         raise TypeError(
@@ -183,7 +221,13 @@ def read_examples(
             # 0.3.0 did not record the reader's version.
             run.reader = int(run.stored.facts.get("reader", 4))
         reader = run.reader
-    flags = [f"--data={os.fspath(data)}", f"--max-length={max_length}"]
+    flags = [f"--data={os.fspath(data)}"]
+    if max_length is None and (reader or NEWEST_READER) >= WHOLE_READER:
+        context = int(min(context_length or tokenizer.model_max_length, LONGEST_CONTEXT))
+        flags += [f"--whole-up-to={context}"]
+        max_length = min(USUAL_LENGTH, context)
+    max_length = max_length or USUAL_LENGTH
+    flags += [f"--max-length={max_length}"]
     flags += [f"--columns={columns}"] if columns else []
     flags += ["--pretraining"] if pretraining else []
     flags += [] if reader is None else [f"--reader={reader}"]
@@ -193,7 +237,7 @@ def read_examples(
         command = [str(PROGRAM), "data", "examples", f"--tokenizer={folder}", *flags]
         answer = prepare(command)
     template = answer["chat_template"] or tokenizer.chat_template
-    return Examples(answer["folder"], max_length, template)
+    return Examples(answer["folder"], answer["max_length"], template, reader or NEWEST_READER)
 
 
 def note_other_tokens(tokenizer: Any) -> None:

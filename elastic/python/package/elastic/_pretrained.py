@@ -37,6 +37,7 @@ class Pretrained:
 
     Attributes:
         tokenizer: The model's tokenizer, with its chat template and a padding token.
+        context_length: The most tokens that the model takes, or `None` if it does not say.
 
     Example:
         ```python
@@ -67,6 +68,8 @@ class Pretrained:
                 f"{name} is already quantized with {self._quantization}: give the unquantized model"
             )
         self._config = library.AutoConfig.from_pretrained(name, **options)
+        text = self._config.get_text_config()
+        self.context_length: int | None = getattr(text, "max_position_embeddings", None)
         self._class = published_class(self._config, library)
         with torch.device("meta"):
             self._skeleton = self._class._from_config(self._config)

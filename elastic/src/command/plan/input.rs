@@ -69,8 +69,10 @@ impl Input {
             let sequences = examples.next_multiple_of(config.micro_batch_size().max(1));
             config.training.global_batch_size = sequences.into();
         }
-        let notes =
-            [config.schedule_note(), config.precision_note(ranks, gpu), config.gpu_note(gpu)];
+        // A warmup that the user has not set fits the job.
+        let has_warmup = resolved.origins.contains_key("lr_scheduler.warmup_steps");
+        let schedule = config.schedule_note().filter(|_| has_warmup);
+        let notes = [schedule, config.precision_note(ranks, gpu), config.gpu_note(gpu)];
         notes.into_iter().flatten().for_each(|note| eprintln!("elastic: note: {note}"));
         let max_nodes = config.elastic.max_nodes;
         if max_nodes < largest {

@@ -35,6 +35,8 @@ pub(super) fn leeway(resolved: &Resolved, standalone: Option<u32>) -> Leeway {
             || !is_set("training.seq_len"),
         batch_unit: micro_batches as usize * config.micro_batch_size() as usize,
         sampling: None,
+        whole_up_to: (config.sft.enable && !is_set("training.seq_len"))
+            .then(|| config.context_length()),
     }
 }
 

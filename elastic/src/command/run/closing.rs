@@ -122,8 +122,8 @@ pub(super) fn already_finished(config: &Config) {
         None => "training.steps",
     };
     say(&console::with_flags(&format!(
-        "This job has already finished, so nothing was trained. Raise {length} to continue it, or \
-         add --fresh to start over."
+        "This job has already finished, so nothing was trained. Raise {length} and add \
+         --job.reconfigure to continue it, or add --fresh to start over."
     )));
 }
 

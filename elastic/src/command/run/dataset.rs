@@ -24,7 +24,7 @@ use prepare::{
 };
 
 use super::reader::Choice;
-use super::{batch, epochs::last_step};
+use super::{batch, epochs::last_step, fitted};
 use crate::{command::ExitError, console, exit::Exit, launch::role, tokenizer::Tokenizer};
 
 /// Prepares the data, and sets the keys that follow from it. `standalone` is that flag's value.
@@ -55,7 +55,9 @@ pub(super) fn prepare_for(
     start: &Start,
     standalone: Option<u32>,
 ) -> Result<(), ExitError> {
-    prepare_with(resolved, start, batch::leeway(resolved, standalone))
+    prepare_with(resolved, start, batch::leeway(resolved, standalone))?;
+    fitted::apply(resolved, start, standalone.is_some());
+    Ok(())
 }
 
 pub(super) fn prepare_with(
@@ -229,7 +231,7 @@ fn prepare_examples(
             "validation.enable needs held-out examples: set sft.val_split_fraction"
         )));
     }
-    if choice.leeway.shrinks {
+    if choice.leeway.shrinks || choice.leeway.sampling.is_some() {
         config.training.seq_len = seq_len;
     }
     if config.sft.examples_per_step.is_some() {
@@ -248,7 +250,12 @@ fn tokenize(config: &mut Config, leeway: Leeway, start: &Start) -> Result<(), Ex
         return Ok(());
     }
     let mut entries = entries(config)?;
-    let leeway = Leeway { shrinks: leeway.shrinks && entries.len() == 1, ..leeway };
+    let mut leeway = leeway;
+    if entries.len() > 1 {
+        // The datasets of a mixture have one length.
+        leeway.shrinks = false;
+        leeway.whole_up_to = leeway.whole_up_to.map(|it| it.min(config.training.seq_len as usize));
+    }
     let choice = &Choice { start, leeway };
     // The datasets of a mixture share the batch of the one with the longest examples.
     if config.sft.examples_per_step.is_some() && entries.len() > 1 {
@@ -259,15 +266,23 @@ fn tokenize(config: &mut Config, leeway: Leeway, start: &Start) -> Result<(), Ex
         let batches = entries.iter().map(batch).collect::<Result<Vec<_>, _>>()?;
         config.training.global_batch_size = batches.into_iter().max().unwrap_or(-1);
     }
+    let is_mixture = entries.len() > 1 && !config.sft.enable && config.tokenizer_folder().is_none();
+    let mut mixed = entries.iter().filter(|_| is_mixture);
+    let prepared_tokenizer = mixed.find_map(|(_, path)| Tokenizer::of_dataset(path).ok()?);
     for (_, path) in &mut entries {
         if config.sft.enable {
             *path = prepare_examples(path, config, choice)?;
         } else if cache::is_raw(path).map_err(|error| ExitError::new(error.exit(), error))? {
             let tokenizer = text_tokenizer(config, path)?;
-            *path = choice
-                .prepare(config, |reader, _| {
+            let with = |tokenizer: &Option<Tokenizer>| {
+                choice.prepare(config, |reader, _| {
                     cache::prepared(path, config, tokenizer.clone(), reader)
                 })
+            };
+            // Files of token ids need no tokenizer, so the mixture's is only the second choice.
+            let may_borrow = tokenizer.is_none() && prepared_tokenizer.is_some();
+            *path = with(&tokenizer)
+                .or_else(|error| if may_borrow { with(&prepared_tokenizer) } else { Err(error) })
                 .map_err(|error| ExitError::new(error.exit(), error))?;
         }
     }

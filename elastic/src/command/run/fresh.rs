@@ -115,9 +115,7 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool> {
     let command = command_digest(config);
     loop {
         let records = folder.history()?;
-        let newest_first = records.iter().rev().map(|(_, record)| record);
-        let mut last_era = newest_first.take_while(|it| !matches!(it, Record::Reform { .. }));
-        let reruns_finished = is_launcher && last_era.any(|it| matches!(it, Record::Finish { .. }));
+        let reruns_finished = is_launcher && has_finished(&records);
         // The digest omits the skipped batches, so a rollback that skips others is a new command.
         let is_applied = || {
             !reruns_finished
@@ -187,6 +185,12 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool> {
     }
 }
 
+fn has_finished<T>(records: &[(T, Record)]) -> bool {
+    let newest_first = records.iter().rev().map(|(_, record)| record);
+    let mut last_era = newest_first.take_while(|it| !matches!(it, Record::Reform { .. }));
+    last_era.any(|it| matches!(it, Record::Finish { .. }))
+}
+
 /// Identifies a `--fresh` command by what decides the results: the settings, the initial weights
 /// and the data. It leaves out what a restart may derive differently.
 fn command_digest(config: &Config) -> String {
@@ -211,24 +215,30 @@ fn command_digest(config: &Config) -> String {
 }
 
 /// If this `--fresh` command has already created the job in a bucket, returns `resolved` with that
-/// job's data and batch. Preparing them anew on this node might give different ones.
-pub(super) fn as_applied(resolved: &Resolved) -> Option<Resolved> {
+/// job's data, batch and derived keys. Deriving them anew, on this node or with this release, might
+/// give different ones, and the command would then start over again.
+pub(super) fn as_applied(resolved: &Resolved, standalone: Option<u32>) -> Option<Resolved> {
     let config = &resolved.config;
-    let may_differ = config.sft.examples_per_step.is_some()
-        || config.training.dataset_path.contains(hub::datasets::PREFIX);
-    if !may_differ {
+    if dataset::has_own_reader(config) {
         return None;
     }
     let (start, note) = resolved.start_if_applied()?;
+    if standalone.is_some() && has_finished(&folder(config).ok()?.history().ok()?) {
+        return None;
+    }
     // Other settings mean another job, whose data is not worth preparing.
     let changes = config.changes(&batch::with_derived_keys(start.resumed_job()?, resolved));
-    // The schedule's length may follow from the epochs.
-    let mut changes = changes.iter().filter(|change| change.key != "lr_scheduler.total_steps");
+    // The schedule's length may follow from the epochs. The digest below covers the rest.
+    let is_derived =
+        |key: &str| key == "lr_scheduler.total_steps" || super::fitted::KEYS.contains(&key);
+    let mut changes = changes.iter().filter(|change| !is_derived(&change.key));
     if changes.any(|change| change.scope == Scope::Identity) {
         return None;
     }
     let mut resumed = resolved.clone();
-    dataset::prepare_for(&mut resumed, &start, None).ok()?;
+    dataset::prepare_for(&mut resumed, &start, standalone).ok()?;
+    // A launcher must not fit the job to its weights again.
+    resumed.is_fresh = standalone.is_none();
     (command_digest(&resumed.config) == note.command).then_some(resumed)
 }
 

@@ -11,7 +11,7 @@ use dcp::{
 };
 use hub::{
     merged::{VOCABULARY, each_row},
-    tokenizer::untrained::{self, Head},
+    tokenizer::untrained::{self, Head, Untrained},
 };
 
 use super::{
@@ -97,11 +97,20 @@ pub(super) fn store(
         return write(config, &theirs, continues, folder).map(|()| true);
     }
     let model = Selected { source, keep: &is_model_key };
-    write(config, &model, continues, folder)?;
-    if let Some(warning) = untrained_tokens(config, &model) {
-        console::err(&format!("elastic: warning: {warning}"));
+    write(config, &model, continues, folder).map(|()| false)
+}
+
+/// Refuses new adapters that could not learn a token, unless the user has chosen the trained rows.
+pub(super) fn check_tokens(config: &Config, source: &dyn Source) -> Result<()> {
+    if !config.uses_lora() || has_adapters(source) {
+        return Ok(());
     }
-    Ok(false)
+    match untrained_tokens(config, source) {
+        Some(found) if config.lora.trainable_token_indices.is_none() => bail!("{found}"),
+        Some(found) => console::err(&format!("elastic: warning: {found}")),
+        None => {}
+    }
+    Ok(())
 }
 
 /// Warns of settings that change the meaning of the `earlier` job's adapters.
@@ -141,8 +150,8 @@ pub(super) fn check_source(
     check(&source.tensors(), &config.outline()?).map(|()| None)
 }
 
-/// Warns of the tokens in the loss that the frozen output head cannot tell from others.
-fn untrained_tokens(config: &Config, model: &dyn Source) -> Option<String> {
+/// The tokens in the loss that the frozen output head cannot tell from others.
+pub(super) fn untrained_tokens(config: &Config, model: &dyn Source) -> Option<Untrained> {
     let lora = config.extensions().ok()?.lora?;
     if lora.target_modules.contains(&"output".into()) {
         return None;
@@ -162,7 +171,7 @@ fn untrained_tokens(config: &Config, model: &dyn Source) -> Option<String> {
     let head = Head { size: matrix.shape[0] as u32, trained: &lora.tokens, read: &read };
     let folders = Vec::from_iter(dataset::entries(config).ok()?.into_iter().map(|entry| entry.1));
     // Whatever cannot be read here is reported when the job needs it.
-    untrained::warning(&folders, &head).ok()?
+    untrained::find(&folders, &head).ok()?
 }
 
 /// Writes the frozen weights, and marks them if the job `continues` another job's adapters.

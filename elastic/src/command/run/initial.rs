@@ -303,6 +303,7 @@ fn copy(config: &Config, path: &Path, folder: &Folder) -> Result<Option<Commit>>
     }
     RemoteWeights::remove(folder.dir())?;
     with_weights(config, path, Verify::All, |source| {
+        frozen::check_tokens(config, source)?;
         keep_assets(config, files, folder)?;
         let is_trained = !config.uses_lora() || frozen::store(config, source, path, folder)?;
         is_trained.then(|| stage(config, source, folder)).transpose()

@@ -37,7 +37,7 @@ pub(super) fn run(args: &RunArgs, resolved: &Resolved, data: String) -> Result<S
     let config = &resolved.config;
     let (mut options, size) = options(args, resolved).map_err(usage_error)?;
     check_machine(args, config, &options).map_err(|exit| unfit::exit(config, exit))?;
-    prepare_start(args, config, &options).map_err(usage_error)?;
+    prepare_start(args, resolved, &options).map_err(usage_error)?;
     if config.uses_gpus() {
         choose_nccl_interface(&mut options);
     }
@@ -74,7 +74,8 @@ fn check_machine(args: &RunArgs, config: &Config, options: &Options) -> Result<(
 }
 
 /// Applies `--fresh`. The first node also downloads the weights, and tells the waiting nodes so.
-fn prepare_start(args: &RunArgs, config: &Config, options: &Options) -> Result<()> {
+fn prepare_start(args: &RunArgs, resolved: &Resolved, options: &Options) -> Result<()> {
+    let config = &resolved.config;
     if args.fresh {
         fresh::prepare_node(config, options)?;
     }
@@ -82,7 +83,11 @@ fn prepare_start(args: &RunArgs, config: &Config, options: &Options) -> Result<(
         supervisor::report(Report::StartedFresh);
     }
     if options.founds {
-        let download = || initial::prefetch(config).and_then(|()| initial::replace_purged(config));
+        let download = || {
+            initial::prefetch(config)?;
+            super::fitted::check_head(resolved)?;
+            initial::replace_purged(config)
+        };
         announced("downloading the weights", || Some(config.checkpoint_folder()), download)?;
     }
     Ok(())

@@ -164,6 +164,7 @@ fn read_local(resolved: &mut Resolved, standalone: Option<u32>, bytes: u64) -> R
             // The longest example may be outside the sample, so `seq_len` stays.
             let leeway = Leeway { sampling, shrinks: false, ..batch::leeway(resolved, standalone) };
             prepare_with(resolved, &Start::New, leeway)
+                .map(|()| super::fitted::apply(resolved, &Start::New, standalone.is_some()))
         }
     };
     match prepared.and_then(|()| check(&resolved.config)) {

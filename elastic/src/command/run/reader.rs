@@ -67,7 +67,7 @@ fn note_if_legacy(configured: Option<Reader>, reader: Reader) {
     if configured.is_none() && reader == Reader::Legacy && role().prints_notes() {
         console::err(
             "elastic: note: this job keeps training.dataset_reader = 1, which it began with. New \
-             jobs have 7, which honors more fields of records and more names of held-out files; to \
+             jobs have 8, which honors more fields of records and more names of held-out files; to \
              switch, set it and add --job.reconfigure, which starts the epoch over if the tokens change",
         );
     }

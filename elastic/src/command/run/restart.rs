@@ -16,7 +16,7 @@ use super::{
     batch::{self, kept_micro_batches},
     dataset,
     options::proposal,
-    validation,
+    schedule, validation,
 };
 use crate::{
     command::{counted, hold::Hold},
@@ -168,6 +168,12 @@ impl Restart {
             checked?;
             if let Some(change) = data_change.as_ref().filter(|_| !may_change) {
                 bail!("{change}{}: {RECONFIGURE}", self.preparation_changes(&job));
+            }
+            if data_change.is_some() && previous.finished.is_some() {
+                schedule::check_new_data(&wanted, &job, step.0)?;
+            }
+            if !may_change {
+                schedule::check_jump(&wanted, &job, step.0)?;
             }
             if previous.finished.map(|step| planned_end(&job, step)) == Some(wanted.last_step())
                 && !lifts_stop(&wanted, &job)

@@ -85,9 +85,7 @@ pub(super) fn check(args: &RunArgs, resolved: &Resolved) -> Result<(), Status> {
 pub(super) fn prepare_data(args: &RunArgs, resolved: &mut Resolved) -> Result<(), Status> {
     let folder = resolved.config.checkpoint_folder();
     let prepare = || {
-        if args.standalone.is_none()
-            && let Some(applied) = fresh::as_applied(resolved)
-        {
+        if let Some(applied) = fresh::as_applied(resolved, args.standalone) {
             *resolved = applied;
             return Ok(());
         }

@@ -7,7 +7,7 @@ use config::Resolved;
 use job::NodeId;
 
 use super::{
-    closing, dataset, explosion, fresh, gpus, initial, join_line, preemption, script, uncreatable,
+    closing, dataset, explosion, fitted, fresh, gpus, join_line, preemption, script, uncreatable,
     unfit, usage_error, watch,
 };
 use crate::{
@@ -27,7 +27,8 @@ pub(super) fn run(args: &RunArgs, resolved: &Resolved, nodes: u32) -> Result<Exi
     let gpus = gpus::assign(args, config, &first, nodes, config.elastic.nproc_per_node)?;
     config.check_start(nodes, nodes).map_err(usage_error)?;
     dataset::check(config).map_err(|refusal| unfit::cannot_train(args, config, &first, refusal))?;
-    initial::prefetch(config).map_err(usage_error)?;
+    let resolved = &fitted::with_weights(resolved).map_err(usage_error)?;
+    let config = &resolved.config;
 
     let folder = Path::new(&config.job.dump_folder);
     let _lock = lock(folder).map_err(usage_error)?;

@@ -39,12 +39,11 @@ impl Record<'_> {
                 };
                 let is_other = decoded(value.clone()).as_str().is_some_and(|it| !has_answer(it));
                 if is_unanswered || is_other || search.lacks("answer", value) {
-                    remarks.insert(Remark::UnreadChosen(self.pair_advice(at)));
+                    let advice = self.pair_advice(at);
+                    remarks.insert(Remark::UnreadChosen { field: name.clone(), advice });
                 }
             } else if rejected == Some(at) {
                 remarks.insert(Remark::Preference);
-            } else if self.forms.columns.mapped(&name.trim().to_lowercase()) == Some("") {
-                // The user has turned this field off in `sft.columns`.
             } else if has_media(name, value) {
                 remarks.insert(Remark::Media(name.clone()));
             } else if is_unanswered && is_among(name, ANSWER_NAMES) || search.lacks(name, value) {

@@ -20,7 +20,7 @@ MODEL = "distilbert/distilgpt2"
 DATA = "data.jsonl"
 FROM_SCRATCH = False
 # The version of the rules that turn the data into tokens. A job must keep it.
-READER = 7
+READER = 8
 
 has_gpu = elastic.device().type == "cuda"
 parser = argparse.ArgumentParser(description=__doc__)
@@ -37,7 +37,7 @@ add("--out_dir", default="out/trainer", help="a folder that all nodes share")
 add("--devices", type=int, default=1, help="the most GPUs that will train")
 add("--batch_size", type=int, default=16, help="examples per update")
 add("--micro_batch_size", type=int, default=1)
-add("--max_seq_length", "--max_length", type=int, default=1024)
+add("--max_seq_length", "--max_length", type=int, help="truncates examples; else they stay whole")
 add("--epochs", type=float, help="3, unless --max_steps is given")
 add("--max_steps", type=int, default=-1)
 add("--eval_steps", type=int, default=0, help="steps between validations; 0 turns them off")
@@ -54,7 +54,7 @@ add("--activation_checkpointing", choices=["none", "full", "auto"], help="auto i
 add("--tiled_loss", choices=["true", "false"], help="false keeps the logits of all tokens")
 add("--learning_rate", type=float)
 add("--lr_scheduler_type", default="cosine")
-add("--warmup_steps", type=int, default=0)
+add("--warmup_steps", type=int, help="a tenth of the steps, up to 200")
 add("--weight_decay", type=float, default=0.0)
 add("--adam_beta1", type=float, default=0.9)
 add("--adam_beta2", type=float, default=0.999)
@@ -92,6 +92,7 @@ data = elastic.read_examples(
     args.data,
     tokenizer,
     max_length=args.max_seq_length,
+    context_length=source.context_length,
     columns=args.columns,
     pretraining=args.pretraining or FROM_SCRATCH,
     reader=args.reader,
@@ -118,6 +119,8 @@ model = source.load(
 if args.lora_r:
     import peft
 
+    if not token_rows and "lm_head" not in args.lora_targets:
+        token_rows = source.lora_tokens(data.untrained_tokens(model))
     lora: Any = peft.LoraConfig(
         r=args.lora_r,
         lora_alpha=args.lora_alpha,
@@ -151,7 +154,7 @@ settings = transformers.TrainingArguments(
     max_steps=steps,
     learning_rate=args.learning_rate,
     lr_scheduler_type=args.lr_scheduler_type,
-    warmup_steps=args.warmup_steps,
+    warmup_steps=args.warmup_steps or 0,
     weight_decay=args.weight_decay,
     adam_beta1=args.adam_beta1,
     adam_beta2=args.adam_beta2,
@@ -185,7 +188,7 @@ trainer = ElasticTrainer(
 source.tile_loss(trainer, {"true": True, "false": False}.get(args.tiled_loss))
 # A short run has a shorter warmup. That is not in the arguments, so that the job can be extended.
 trainer.create_optimizer()
-warmup = min(args.warmup_steps, steps - 1)
+warmup = min(200, steps // 10) if args.warmup_steps is None else min(args.warmup_steps, steps - 1)
 schedule = args.lr_scheduler_type
 trainer.lr_scheduler = transformers.get_scheduler(schedule, trainer.optimizer, warmup, steps)
 trainer.train()

@@ -111,7 +111,7 @@ class Setup:
             for note in (*self.notes, *self.differences(), *self.rank_warnings()):
                 warn(note)
             self.note_short_examples()
-            self.warn_of_untrained_tokens()
+            self.check_untrained_tokens()
         self.script, self.keys = self.job().build()
         self.progress.tracker = self.script.tracker
         self.owners = Owners(trainer, self.script.tracker)
@@ -149,12 +149,11 @@ class Setup:
             # For `--print-examples`.
             self.keys["training.dataset_path"] = examples._folder
 
-    def warn_of_untrained_tokens(self) -> None:
+    def check_untrained_tokens(self) -> None:
         run, examples = launch.current, self.trainer.train_dataset
         is_resumed = self.stored and self.stored.has_trained
         if isinstance(examples, Examples) and not is_resumed and (not run or run.has_weights):
-            if warning := examples._untrained_tokens(self.trainer.model):
-                warn(warning)
+            examples._check_tokens(self.trainer.model)
 
     def make_step(self) -> TrainingStep:
         common = (self.trainer, self.processes, self.is_legacy, self.shard)

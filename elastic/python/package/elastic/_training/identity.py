@@ -53,6 +53,8 @@ def identity(script: "Script", run: Launch, steps: int) -> dict[str, str]:
         keys["job.script_fingerprint"] += suffix
     if run.reader:
         facts["reader"] = str(run.reader)
+    if run.token_rows:
+        facts["token_rows"] = run.token_rows
     facts.pop(TILED_LOSS, None)
     if run.tiles_loss:
         facts[TILED_LOSS] = "true"
@@ -113,7 +115,7 @@ def differing(own: dict[str, str], old: dict[str, str]) -> list[str]:
     # 0.2.0 stored `max_steps`, which only extends a job.
     same = {"program", "max_steps"}
     # The job decides on its kernels, its tiles and its reader (the version of the rules for data).
-    same |= {choices.FACT, TILED_LOSS, "reader"}
+    same |= {choices.FACT, TILED_LOSS, "reader", "token_rows"}
     same |= {"initial_weights"} if math.isclose(*weights, abs_tol=TOLERANCE) else set()
     return sorted(name for name in (own | old).keys() - same if own.get(name) != old.get(name))
 

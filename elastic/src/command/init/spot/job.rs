@@ -91,6 +91,12 @@ impl Job {
         if workers != self.config.elastic.nproc_per_node {
             self.set("elastic.nproc_per_node", &workers.to_string());
         }
+        // Only the first node of a fleet has the weights, so the others could not derive these.
+        if let Some(rows) = &planned.lora.trainable_token_indices
+            && self.config.lora.trainable_token_indices.is_none()
+        {
+            self.set("lora.trainable_token_indices", rows);
+        }
         if planned.is_trainer_script() {
             self.packages = vec!["transformers", "accelerate"];
             self.packages.extend(self.config.uses_lora().then_some("peft"));

@@ -1,0 +1,198 @@
+//! Defaults that follow from a job's length, data or weights.
+//!
+//! A new job derives them, and stores them with its other keys. A job that continues another takes
+//! that one's values, so they never change by themselves (TRAJ-1).
+
+use std::path::Path;
+
+use anyhow::{Result, bail};
+use config::{Config, Resolved, Start};
+use hub::{left_out, weights};
+
+use super::{dataset, frozen, validation};
+use crate::{console, launch::role};
+
+const ROWS: &str = "lora.trainable_token_indices";
+/// The keys of this module that affect the results.
+pub(super) const KEYS: [&str; 4] =
+    ["lr_scheduler.warmup_steps", "lora.alpha", ROWS, "model.enable_weight_tying"];
+
+/// The warmup takes one step in so many, up to the key's default.
+const STEPS_PER_WARMUP_STEP: u64 = 10;
+/// The most micro-batches of a validation.
+const VALIDATION_CAP: u64 = 50;
+/// Training takes at least this many times as long as validation.
+const TRAINING_PER_VALIDATION: f64 = 10.0;
+
+/// Sets the keys that the user has left unset. The data is prepared, and the steps are known.
+pub(super) fn apply(resolved: &mut Resolved, start: &Start, is_standalone: bool) {
+    if dataset::has_own_reader(&resolved.config) {
+        return;
+    }
+    // A seed checkpoint has neither a schedule nor data of its own.
+    let earlier = start.earlier_job().filter(|job| !job.checkpoint.create_seed_checkpoint);
+    fit_warmup(resolved, earlier);
+    fit_validation(resolved, earlier.filter(|job| job.validation.enable));
+    match start.earlier_job().cloned().or_else(|| job_of_weights(&resolved.config)) {
+        Some(job) => keep_model(resolved, &job),
+        // Weights that cannot be read are reported when the job copies them.
+        None => drop(fit_model(resolved, is_standalone)),
+    }
+}
+
+/// For the launcher of a group: downloads a new job's weights, and fits the job as its nodes will.
+pub(super) fn with_weights(resolved: &Resolved) -> Result<Resolved> {
+    let mut resolved = resolved.clone();
+    let config = &resolved.config;
+    let loads = config.model.pretrained.is_some() && config.checkpoint.initial_load_in_hf;
+    if loads && matches!(resolved.start(), Start::New) {
+        config.initial_source()?;
+        drop(fit_model(&mut resolved, /* is_standalone */ true));
+    }
+    Ok(resolved)
+}
+
+/// Refuses a new job that would drop its model's output head, where [`fit_model`] could not keep it.
+pub(super) fn check_head(Resolved { config, given, .. }: &Resolved) -> Result<()> {
+    let may_drop = config.checkpoint.initial_load_in_hf
+        && config.shape().is_ok_and(|shape| shape.enable_weight_tying)
+        && !given.contains_key("model.enable_weight_tying");
+    if !may_drop || !matches!(Start::read(config, false), Start::New) {
+        return Ok(());
+    }
+    // Weights that cannot be read are reported when the job copies them.
+    let find =
+        || left_out::other_head(&*weights::open(&config.initial_source().ok()??).ok()?).ok()?;
+    if let Some([head, embedding]) = find() {
+        bail!(
+            "the model ties {head} to {embedding}, but they differ: add \
+             --model.enable_weight_tying=false to keep both, or =true to drop {head}"
+        );
+    }
+    Ok(())
+}
+
+fn fit_warmup(Resolved { config, origins, .. }: &mut Resolved, earlier: Option<&Config>) {
+    if origins.contains_key("lr_scheduler.warmup_steps") {
+        return;
+    }
+    let longest = Config::default().lr_scheduler.warmup_steps;
+    config.lr_scheduler.warmup_steps = match earlier {
+        Some(job) => job.lr_scheduler.warmup_steps,
+        None => longest.min(config.schedule_steps() / STEPS_PER_WARMUP_STEP),
+    };
+}
+
+fn fit_validation(Resolved { config, origins, .. }: &mut Resolved, earlier: Option<&Config>) {
+    if !config.validation.enable {
+        return;
+    }
+    let [has_steps, has_freq] =
+        ["validation.steps", "validation.freq"].map(|key| origins.contains_key(key));
+    if let Some(job) = earlier {
+        let keys = &mut config.validation;
+        keys.steps = if has_steps { keys.steps } else { job.validation.steps };
+        keys.freq = if has_freq { keys.freq } else { job.validation.freq };
+        return;
+    }
+    let corpus = dataset::open(config).ok();
+    let Some(held_out) = corpus.and_then(|it| validation::held_out(config, &it)) else { return };
+    if !has_steps && validation::micro_batches(config, held_out) > VALIDATION_CAP {
+        config.validation.steps = VALIDATION_CAP as i64;
+    }
+    if !has_freq {
+        let work = validation::micro_batches(config, held_out) as f64
+            / validation::passes(config, /* recomputes */ false);
+        // An unset batch depends on the nodes. It has at least one micro-batch.
+        let batch = f64::from(config.micro_batches().unwrap_or(1));
+        let fewest = (TRAINING_PER_VALIDATION * work / batch).ceil() as u64;
+        if fewest > config.validation.freq {
+            config.validation.freq = aligned(fewest, config.checkpoint.interval);
+        }
+    }
+}
+
+/// A frequency from `fewest` steps up that meets the checkpoints, as `checkpoint.keep_best` needs.
+fn aligned(fewest: u64, interval: u64) -> u64 {
+    let meets = |freq: &u64| interval.is_multiple_of(*freq) || freq.is_multiple_of(interval);
+    (fewest..=fewest.saturating_mul(3)).find(meets).unwrap_or(fewest)
+}
+
+/// The job whose checkpoint a new job takes only the weights from.
+fn job_of_weights(config: &Config) -> Option<Config> {
+    let keys = &config.checkpoint;
+    keys.initial_load_path.as_ref().filter(|_| !keys.initial_load_in_hf)?;
+    Config::recorded(config.initial_source().ok()??.parent()?)
+}
+
+/// Takes the keys that say what the `job`'s weights mean.
+fn keep_model(Resolved { config, given, origins, .. }: &mut Resolved, job: &Config) {
+    let is_same = config.model.pretrained.is_some() && config.model.revision == job.model.revision;
+    if is_same && !given.contains_key("model.enable_weight_tying") {
+        config.model.enable_weight_tying = job.model.enable_weight_tying;
+    }
+    if !config.uses_lora() || !job.uses_lora() {
+        return;
+    }
+    if !origins.contains_key("lora.alpha") {
+        config.lora.alpha = job.lora.alpha;
+    }
+    if !given.contains_key(ROWS) && job.lora.trainable_token_indices.is_some() {
+        config.lora.trainable_token_indices.clone_from(&job.lora.trainable_token_indices);
+    }
+}
+
+/// Keeps an output head that differs from its tied embedding, and makes LoRA train untrained rows.
+///
+/// All nodes must find the same, but only the first one downloads weights. So this needs nodes that
+/// share a machine or name a folder. Otherwise the first node refuses, and names the setting.
+fn fit_model(Resolved { config, given, .. }: &mut Resolved, is_standalone: bool) -> Result<()> {
+    let (Some(name), Some(folder)) = (&config.model.pretrained, &config.model.hf_assets_path)
+    else {
+        return Ok(());
+    };
+    let is_shared = is_standalone || role().group().is_some() || Path::new(name).is_dir();
+    let keys = &config.checkpoint;
+    let loads = keys.initial_load_in_hf && keys.initial_load_path.is_none();
+    if !is_shared || !loads || !weights::are_local(Path::new(folder)) {
+        return Ok(());
+    }
+    let model = weights::open(Path::new(folder))?;
+    if config.shape()?.enable_weight_tying
+        && !given.contains_key("model.enable_weight_tying")
+        && let Some([head, embedding]) = left_out::other_head(&*model)?
+    {
+        config.model.enable_weight_tying = Some(false);
+        note(&format!("{head} differs from {embedding}, so the two are not tied"));
+    }
+    if config.uses_lora() && !given.contains_key(ROWS) {
+        let find = |model: &dyn dcp::convert::Source| frozen::untrained_tokens(config, model);
+        let Some(found) = config::weights::with_imported(config, &*model, find)? else {
+            return Ok(());
+        };
+        let before = config.lora.trainable_token_indices.replace(found.indices);
+        match config.extensions() {
+            Ok(_) => note(&format!("LoRA also trains the untrained rows of {}", found.names)),
+            Err(_) => config.lora.trainable_token_indices = before,
+        }
+    }
+    Ok(())
+}
+
+fn note(text: &str) {
+    if role().prints_notes() {
+        console::err(&format!("elastic: note: {text}"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_derived_frequency_meets_the_checkpoints_if_one_is_near() {
+        let found =
+            [(167, 500), (42, 500), (167, 100), (167, 10_007)].map(|it| aligned(it.0, it.1));
+        assert_eq!(found, [250, 50, 200, 167]);
+    }
+}

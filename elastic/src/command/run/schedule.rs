@@ -1,0 +1,76 @@
+//! Refuses a restart whose learning rate is unlikely to be the one that the user means.
+
+use anyhow::{Result, ensure};
+use common::print::quoted;
+use config::Config;
+
+use super::dataset::has_own_reader;
+
+/// The most that the rate may rise unasked, as a part of its peak.
+const LARGEST_JUMP: f64 = 0.1;
+/// The part of the peak rate that must be left for a fine-tune's new data.
+const LEAST_RATE: f64 = 0.25;
+
+/// Refuses more steps if the longer schedule would take back the `job`'s decay up to `step`.
+pub(super) fn check_jump(wanted: &Config, job: &Config, step: u64) -> Result<()> {
+    // A script or a custom worker may have a schedule of its own.
+    ensure!(
+        has_own_reader(wanted) || rate(wanted, step) <= rate(job, step) + LARGEST_JUMP,
+        "its learning rate has decayed by step {step}, and would jump back up in a schedule of {} \
+         steps instead of {}: add --job.reconfigure to continue with that rate",
+        wanted.schedule_steps(),
+        job.schedule_steps()
+    );
+    Ok(())
+}
+
+/// Refuses new data for a fine-tune that finished at `step`, if only the tail of its decay is left
+/// for that data. A restart that changes the rate or the schedule's settings has thought of that.
+pub(super) fn check_new_data(wanted: &Config, job: &Config, step: u64) -> Result<()> {
+    let total = wanted.schedule_steps();
+    let is_changed = wanted.lr_scheduler != job.lr_scheduler || wanted.optimizer != job.optimizer;
+    ensure!(
+        !wanted.sft.enable || is_changed || total <= step || rate(wanted, step) >= LEAST_RATE,
+        "it finished at step {step}, so the learning rate has decayed, and the new data would \
+         hardly be learned. For a new schedule, start a new job with another job.dump_folder and \
+         --checkpoint.initial_load_path {}. To continue this schedule, add \
+         --lr_scheduler.total_steps {total}",
+        quoted(&wanted.checkpoint_folder().to_string_lossy())
+    );
+    Ok(())
+}
+
+/// Roughly the part of the peak that the decay has left after `step`. Every shape counts as linear.
+fn rate(config: &Config, step: u64) -> f64 {
+    let (keys, total) = (&config.lr_scheduler, config.schedule_steps());
+    let after_warmup = total.saturating_sub(keys.warmup_steps) as f64;
+    let decay = after_warmup.min(keys.decay_ratio.unwrap_or(1.0) * total as f64);
+    let left = total.saturating_sub(step) as f64;
+    let share = if left >= decay { 1.0 } else { left / decay };
+    keys.min_lr_factor + (1.0 - keys.min_lr_factor) * share
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_steps_are_refused_only_if_the_rate_would_jump() {
+        let job = |steps, decay_ratio| {
+            let mut config = Config::default();
+            (config.training.steps, config.lr_scheduler.decay_ratio) = (steps, decay_ratio);
+            config
+        };
+        for (step, steps, ratio, is_allowed) in [
+            (10_000, 20_000, None, false),
+            (10_000, 10_500, None, true),
+            (1_000, 20_000, None, true),
+            (8_000, 20_000, Some(0.1), true),
+            (9_500, 20_000, Some(0.1), false),
+            (5_000, 6_000, None, true),
+        ] {
+            let checked = check_jump(&job(steps, ratio), &job(10_000, ratio), step);
+            assert_eq!(checked.is_ok(), is_allowed, "{steps} steps from step {step}");
+        }
+    }
+}
