@@ -18,6 +18,9 @@ use crate::vote::Verdict;
 
 /// An ordinary step lowers the count of high steps by this much, so that noise never adds up.
 const RECOVERY: u32 = 2;
+/// Independent losses show these trends about once in 40 times, and three times in a million.
+const LIKELY_TREND: f64 = 2.0;
+const CERTAIN_TREND: f64 = 4.5;
 
 /// What to look for. The default is nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -44,7 +47,7 @@ pub struct LossMonitor {
     levels: Option<[u32; 2]>,
     /// Whether `levels` has been set from a full history.
     settled: bool,
-    /// Whether high and ordinary steps have alternated in this rise, while the limit was uncertain.
+    /// Whether high and ordinary steps have alternated while the limit was uncertain.
     is_doubted: bool,
     /// Identifies the data that `history` and `levels` were measured on.
     pub(crate) data: u64,
@@ -110,11 +113,15 @@ impl LossMonitor {
         }
         let has_lasted = self.high > 0 && self.high == policy.patience;
         if self.is_doubted && (self.high == 0 || has_lasted) {
-            self.is_doubted = false;
-            // Unless the loss goes on rising, the first batches were only easier than most.
-            if !has_lasted || !self.history.rises(policy.patience as usize) {
+            // Unless the loss is rising, the first batches were only easier than most.
+            let is_rising = match has_lasted {
+                true => self.history.trend(policy.patience as usize) > CERTAIN_TREND,
+                false => self.history.trend(usize::MAX) > LIKELY_TREND,
+            };
+            if !is_rising {
                 (self.levels, self.high) = (None, 0);
             }
+            self.is_doubted = is_rising && !has_lasted;
         }
         self.exploded = self.exploded.or((has_lasted && self.high > 0).then_some(step));
         if self.history.push(loss) && self.high == 0 {
@@ -141,6 +148,7 @@ impl LossMonitor {
     fn update_levels(&mut self) {
         let Some(levels @ [limit, _]) = self.history.levels() else { return };
         let settles = self.history.is_full() && !std::mem::replace(&mut self.settled, true);
+        self.is_doubted &= !settles;
         if settles || self.limit().is_none_or(|lowest| limit < lowest) {
             self.levels = Some(levels.map(f32::to_bits));
         }

@@ -16,8 +16,6 @@ const MAX_BLOCK_STEPS: u64 = 64;
 const EARLY_MARGIN: f32 = 4.0;
 /// The margin is at least this multiple of the noise.
 const NOISE_MARGIN: f32 = 3.0;
-/// Independent losses show such a trend about three times in a million.
-const TREND_DEVIATIONS: f64 = 4.5;
 
 /// Mean losses of consecutive blocks of steps. The blocks grow with the run, so that they cover
 /// about its last two fifths, from 64 to 4096 steps.
@@ -61,8 +59,8 @@ impl History {
         means.filter(|mean| between.contains(mean)).count() >= CLIMB_BLOCKS
     }
 
-    /// Whether the latest `blocks` have a rising trend, by the Mann-Kendall test.
-    pub(super) fn rises(&self, blocks: usize) -> bool {
+    /// How far the latest `blocks` rise, as the Mann-Kendall statistic in standard deviations.
+    pub(super) fn trend(&self, blocks: usize) -> f64 {
         let newest = self.means.iter().rev().take(blocks).copied().map(f32::from_bits);
         let means = Vec::from_iter(newest);
         let signs = means.iter().enumerate().flat_map(|(at, later)| {
@@ -70,7 +68,7 @@ impl History {
         });
         let n = means.len() as f64;
         let deviation = (n * (n - 1.0) * (2.0 * n + 5.0) / 18.0).sqrt();
-        f64::from(signs.sum::<i32>()) > TREND_DEVIATIONS * deviation
+        f64::from(signs.sum::<i32>()) / deviation.max(1.0)
     }
 
     /// Returns `[limit, baseline]`. A loss above the limit is high. The baseline is the upper
