@@ -230,7 +230,7 @@ pub fn prepared(
         listing.check_held_out(reader)?;
         let (sources, mut lines) = builder.read_all(listing)?;
         if reader > Reader::Seventh {
-            if let Some(why) = builder.notes.refusal(max_len, &forms.columns) {
+            if let Some(why) = builder.notes.refusal(path, max_len, &forms.columns) {
                 return Err(Error::input(path, why));
             }
             if let Some(why) = whole_up_to.and_then(|limit| builder.notes.too_long(limit)) {

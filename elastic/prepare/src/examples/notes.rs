@@ -160,7 +160,7 @@ impl Notes {
     }
 
     /// Why a new job does not train on these records, and how to say that it should.
-    pub(super) fn refusal(&self, seq_len: usize, columns: &Columns) -> Option<String> {
+    pub(super) fn refusal(&self, path: &Path, seq_len: usize, columns: &Columns) -> Option<String> {
         let (mut reasons, mut doubted) = (String::new(), BTreeSet::new());
         for (remark, found) in &self.remarks {
             let is_unsuited = remark.doubts_template() && !columns.is_off(TEMPLATE);
@@ -173,8 +173,9 @@ impl Notes {
         let advice = escaped(&columns.advice(&Vec::from_iter(doubted)));
         (!reasons.is_empty()).then(|| {
             format!(
-                "may not be read as you mean it:{reasons}\nTo train on its records as they \
-                 are read now, {advice}"
+                "may not be read as you mean it:{reasons}\nTo train on {} as it is read \
+                 now, {advice}",
+                escaped(&path.to_string_lossy())
             )
         })
     }

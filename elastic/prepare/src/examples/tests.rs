@@ -88,7 +88,7 @@ impl Case {
 
     /// Takes a refusal's advice for training without the doubted columns.
     fn mean_it(&mut self, refusal: &str) {
-        if let Some((_, advice)) = refusal.split_once("are read now, set sft.columns to ") {
+        if let Some((_, advice)) = refusal.split_once("is read now, set sft.columns to ") {
             let entries = advice.trim_matches('"').split(',');
             self.config.sft.columns.0 = entries.map(Into::into).collect();
         }
