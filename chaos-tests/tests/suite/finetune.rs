@@ -145,7 +145,8 @@ fn campaign_traj_1_gemma_with_a_batch_of_examples_survives_a_kill_and_peft_gives
     user.train(0, line);
     let quiet = user.result();
     user.train_through_a_kill(&format!("{line} --standalone 2 --min-nodes 2"));
-    assert_eq!((quiet.0, user.result()), (8, quiet));
+    // The first record is held out with its 13 copies, which leaves 21 to train on.
+    assert_eq!((quiet.0, user.result()), (6, quiet));
     user.oracle(&["job", elastic().to_str().unwrap(), "model", "."]);
 }
 

@@ -126,7 +126,7 @@ def test_campaign_finetune_guide() -> None:
         page.run("elastic init")
         page.run("--standalone 1")
     migrating = Page("docs/reference/migrating.md")
-    assert "weights sha256" in migrating.run("--sft.examples_per_step 16")
+    assert "weights sha256" in migrating.run("--train.max_norm 1")
 
     chats = Path("chats.jsonl").read_text().splitlines(keepends=True)
     Path("split").mkdir()

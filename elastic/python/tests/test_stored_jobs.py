@@ -100,6 +100,8 @@ def test_a_stored_job_resumes_to_its_digests(name):
 
 
 @pytest.mark.parametrize("name", [name for name in JOBS if name not in QUICK])
+# The double imports multiprocessing early, which changes the digest of a script's program.
+@pytest.mark.usefixtures("cold")
 def test_campaign_a_stored_job_resumes_to_its_digests(name):
     resume(name)
 

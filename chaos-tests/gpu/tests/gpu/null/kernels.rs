@@ -101,6 +101,7 @@ fn campaign_kernels_that_fail_their_check_are_replaced() {
     // A GPU that passes the checks has another canary digest.
     run.setup.environment.pop();
     run.setup.steps += 1;
+    run.setup.arguments.push("--job.reconfigure".into());
     run.launch();
     run.finish(LIMIT);
     let events = read(&run, "nodes/n1/events.jsonl");
