@@ -104,7 +104,8 @@ impl LossMonitor {
         self.settled |= self.high > 0 && self.history.is_empty();
         let (loss, step) = (verdict.loss, verdict.step.next());
         if self.limit().is_some_and(|limit| loss > limit) {
-            self.first = if self.high == 0 { step } else { self.first };
+            // A climb that has only dipped below the limit began at its first high step.
+            self.first = if self.high == 0 && !self.is_doubted { step } else { self.first };
             self.high = self.high.saturating_add(1).min(policy.patience);
         } else {
             self.is_doubted |= self.high > 0 && self.exploded.is_none() && self.doubts_levels();
@@ -251,6 +252,17 @@ mod tests {
         assert!(
             rise(500, |step| 2.0 + step as f32 / 100.0, |_| 0).is_some_and(|of| of.1.is_some())
         );
+    }
+
+    #[test]
+    fn div_2_a_climb_that_dips_below_the_limit_keeps_its_first_step() {
+        let loss = |step: u64| match step {
+            ..28 => 3.0 + step as f32 / 100.0,
+            33..38 => 6.0,
+            _ => step as f32 / 2.0,
+        };
+        let (_, rise) = run(Policy::new(None, 0, 50), 100, |step| (loss(step), 1.0, 0));
+        assert_eq!(rise, Some((28, Some(87))));
     }
 
     #[test]
