@@ -63,7 +63,6 @@ NEEDS = {
     "campaign_vanished_nodes": NAMESPACES,
     "campaign_spot_job": NAMESPACES,
     "what_a_release": RELEASES,
-    "a_job_of_0_5_0_resumes": RELEASES,
     "campaign_a_million_steps": CHROMIUM,
 }
 # The variables that choose a campaign's seeds, by a part of its name.

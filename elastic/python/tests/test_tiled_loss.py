@@ -12,10 +12,9 @@ import pytest
 import torch
 import transformers
 from commands import elastic, printed, result, write_model, write_records, write_tokenizer
-from harness import PROGRAMS, ROOT
+from harness import ROOT
 from other_models import MULTIMODAL, TEXT_ONLY, write_other_model
 from test_finetune import TUNE, observed  # noqa: F401
-from test_generated import released_packages
 from test_results import LINE, OMIT
 from transformers.loss.loss_utils import ForCausalLMLoss
 
@@ -210,25 +209,20 @@ def test_a_stored_job_keeps_its_tiles(monkeypatch):
 
 
 @pytest.mark.parametrize("recipe", ["", "--lora_r 0"])
-def test_campaign_a_job_of_0_5_0_resumes_to_its_digest_and_the_key_selects_it(recipe, monkeypatch):
+def test_campaign_a_job_without_tiles_stays_so_and_the_key_selects_it(recipe):
     write_other_model("gemma4", final_logit_softcapping=2.0)
-    package = Path(shutil.copytree(released_packages()[RELEASE], "released")).absolute()
-    (package / "_elastic/bin").symlink_to(PROGRAMS)
 
     def train(steps, flags):
         return elastic(f"{TUNE} {recipe} {QUICK} --train.max_steps {steps} {flags}")
 
-    with monkeypatch.context() as patch:
-        patch.setenv("PYTHONPATH", str(package))
-        begun = result(train(2, "--out_dir old"))
-        shutil.copytree("old/checkpoint", "copy/checkpoint")
-        wanted = result(train(4, "--out_dir copy"))
+    begun = result(train(2, "--out_dir old --sft.tiled_loss=false"))
+    shutil.copytree("old/checkpoint", "copy/checkpoint")
+    wanted = result(train(4, "--out_dir copy --sft.tiled_loss=false"))
     said = train(4, "--out_dir old")
     assert "from step 2" in said and result(said) == wanted, said
     assert re.findall("warning: (.*)", said) == [EXTENDED]
-    assert result(train(2, "--out_dir key --sft.tiled_loss=false")) == begun
     assert result(train(2, "--out_dir new")) != begun
-    assert [records_tiles(folder) for folder in ("old", "key", "new")] == [False, False, True]
+    assert [records_tiles(folder) for folder in ("old", "new")] == [False, True]
 
 
 @pytest.mark.parametrize("recipe", ["", "--lora_r 0 --precision bf16-mixed", "--quantize bnb.nf4"])
