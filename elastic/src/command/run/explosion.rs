@@ -2,10 +2,11 @@
 
 use actors::{agent::Outcome, unstable::Ended};
 use config::Config;
-use dcp::{Dir, Folder, folder::Record};
+use dcp::{Dir, Folder};
 use job::explosion::Rise;
 use trajectory::spikes::{LossMonitor, Policy};
 
+use super::fresh::has_finished;
 use crate::command::checkpoint::newest;
 
 /// The error for a finished job whose loss has not recovered.
@@ -28,10 +29,7 @@ pub(super) fn verdict(ended: &Ended, config: &Config) -> Option<String> {
 pub(crate) fn has_finished_exploded(config: &Config) -> bool {
     let Ok(root) = Dir::at(&config.checkpoint_folder()) else { return false };
     let records = Folder::look(root).history().unwrap_or_default();
-    let records = records.iter().rev().map(|(_, record)| record);
-    let mut last_era = records.take_while(|record| !matches!(record, Record::Reform { .. }));
-    last_era.any(|record| matches!(record, Record::Finish { .. }))
-        && in_last_checkpoint(config).is_some()
+    has_finished(&records) && in_last_checkpoint(config).is_some()
 }
 
 /// Reads the explosion from the last checkpoint, which is all that a node on a new host finds.

@@ -9,7 +9,7 @@ use anyhow::{Result, bail};
 use config::{Config, Resolved, Start};
 use hub::{left_out, weights};
 
-use super::{dataset, frozen, validation};
+use super::{dataset, frozen, initial, validation};
 use crate::{console, launch::role};
 
 const ROWS: &str = "lora.trainable_token_indices";
@@ -43,10 +43,7 @@ pub(super) fn apply(resolved: &mut Resolved, start: &Start, is_standalone: bool)
 /// For the launcher of a group: downloads a new job's weights, and fits the job as its nodes will.
 pub(super) fn with_weights(resolved: &Resolved) -> Result<Resolved> {
     let mut resolved = resolved.clone();
-    let config = &resolved.config;
-    let loads = config.model.pretrained.is_some() && config.checkpoint.initial_load_in_hf;
-    if loads && matches!(resolved.start(), Start::New) {
-        config.initial_source()?;
+    if initial::prefetch(&resolved.config, || resolved.start())? {
         drop(fit_model(&mut resolved, /* is_standalone */ true));
     }
     Ok(resolved)

@@ -185,7 +185,8 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool> {
     }
 }
 
-fn has_finished<T>(records: &[(T, Record)]) -> bool {
+/// Whether the ledger's last era has run to its end.
+pub(super) fn has_finished<T>(records: &[(T, Record)]) -> bool {
     let newest_first = records.iter().rev().map(|(_, record)| record);
     let mut last_era = newest_first.take_while(|it| !matches!(it, Record::Reform { .. }));
     last_era.any(|it| matches!(it, Record::Finish { .. }))

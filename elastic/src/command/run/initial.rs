@@ -96,12 +96,14 @@ fn restarts_from_bucket(config: &Config, folder: &Folder) -> Result<bool> {
 }
 
 /// Downloads the weights that a new job starts from, while a signal can still interrupt that.
-pub(super) fn prefetch(config: &Config) -> Result<()> {
+/// Returns whether it has any. `start` may read a bucket, so it is only called if that matters.
+pub(super) fn prefetch(config: &Config, start: impl FnOnce() -> Start) -> Result<bool> {
     let loads = config.model.pretrained.is_some() && config.checkpoint.initial_load_in_hf;
-    if loads && matches!(Start::read(config, false), Start::New) {
+    let is_needed = loads && matches!(start(), Start::New);
+    if is_needed {
         config.initial_source()?;
     }
-    Ok(())
+    Ok(is_needed)
 }
 
 /// The assets and the frozen weights are as old as the job, so a purge by age takes them first.

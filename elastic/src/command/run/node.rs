@@ -84,7 +84,7 @@ fn prepare_start(args: &RunArgs, resolved: &Resolved, options: &Options) -> Resu
     }
     if options.founds {
         let download = || {
-            initial::prefetch(config)?;
+            initial::prefetch(config, || config::Start::read(config, false))?;
             super::fitted::check_head(resolved)?;
             initial::replace_purged(config)
         };
