@@ -20,6 +20,7 @@ from torch.overrides import TorchFunctionMode
 from .._base.copies import restore
 from .._base.patching import patched
 from .._base.source import LIBRARIES, names_of, own_methods, package
+from .._base.wire import decode, encode
 from .._data.batches import Generators
 from .._inspection.processes import Processes
 from .._model.units import is_compiled
@@ -159,7 +160,7 @@ class TrainingStep(Accumulating):
             counts = [own_items] * devices
         total = sum(count or 0 for count in counts)
         if items is not None and total == 0:
-            return 0.0, 0, (0.0, 0, {})  # The loss, its weight, and FLOPs, tokens and TRL logs.
+            return 0.0, 0, (0.0, 0, {}, [])  # The loss, its weight, and what `commit` takes.
         if items is not None:
             items = torch.full_like(items, total) if isinstance(items, Tensor) else total
         # Turns a micro-batch's share of the loss into its mean times its weight.
@@ -186,9 +187,19 @@ class TrainingStep(Accumulating):
             loss = loss.float() * scale if self.is_legacy else loss
             noted_backward(loss if is_trial else self.scaler.scale(loss), **options)
 
+        logs: list[bytes] = []
+        stock_log = trainer.log
+
+        def log(*args: Any, **kwargs: Any) -> None:
+            try:
+                logs.append(encode((args, kwargs)))
+            except TypeError:  # An object for a tracker, such as an image.
+                stock_log(*args, **kwargs)
+
         per_device = len(counts) / devices if len(counts) % devices else len(counts) // devices
         with ExitStack() as stack:
             stack.enter_context(patched(trainer, current_gradient_accumulation_steps=per_device))
+            stack.enter_context(patched(trainer, log=log))
             stack.enter_context(patched(trainer.accelerator, backward=accelerator_backward))
             stack.enter_context(self.processes.showing(num_processes=devices))
             stack.enter_context(self.processes.micro_batch())
@@ -206,7 +217,7 @@ class TrainingStep(Accumulating):
             trainer._track_num_input_tokens(batch)
             tokens = trainer.state.num_input_tokens_seen
         with patched(trainer.model, **self.cached_counts):
-            metrics = float(trainer.floating_point_ops(batch)), tokens, trl_logs
+            metrics = float(trainer.floating_point_ops(batch)), tokens, trl_logs, logs
         return loss.item() * (scale / self.weight(own_items)), self.weight(own_items), metrics
 
     def training_step(self, batch: Any, items: Any) -> Tensor:
@@ -231,8 +242,10 @@ class TrainingStep(Accumulating):
 
     def commit(self, metrics: list[Any], applied: bool) -> bool:
         self.learning_rate, self.micro_batches = self.trainer._get_learning_rate(), len(metrics)
-        for flops, tokens, trl_logs in metrics:
+        for flops, tokens, trl_logs, logs in metrics:
             self.trainer.current_flos += flops
             self.trainer.state.num_input_tokens_seen += tokens
             add_trl_metrics(self.trainer, trl_logs)
+            for args, kwargs in map(decode, logs):
+                self.trainer.log(*args, **kwargs)
         return not self.scaler.update(applied)  # The scheduler steps unless float16 overflowed.
