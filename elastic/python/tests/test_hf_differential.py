@@ -524,8 +524,8 @@ def test_each_collective_answers_for_all_devices(capsys: Any) -> None:
     assert len(sampler) == 3 and len(trainer.get_train_dataloader()) == 5
     assert list(sampler) == list(range(9))
     sampler = type("Weighted", (torch.utils.data.DistributedSampler,), {})(trainer.train_dataset)
-    trainer.get_train_dataloader()
-    assert "Weighted has num_replicas=3" in capsys.readouterr().err
+    with pytest.raises(ValueError, match="Weighted has num_replicas=3"):
+        trainer.get_train_dataloader()
     build(ours, "causal")
     with pytest.raises(ValueError, match="process group has not been initialized"):
         torch.distributed.barrier()

@@ -214,9 +214,9 @@ class Processes:
             sampler.num_replicas, sampler.rank = 1, 0
             sampler.num_samples = sampler.total_size = len(sampler.dataset)  # type: ignore[arg-type]
         elif isinstance(replicas, int) and replicas > 1:
-            self.warn_once(
-                f"{type(sampler).__name__} has num_replicas={replicas}, so the job sees only a "
-                "part of its data. elastic divides the batches itself: pass num_replicas=1, rank=0"
+            raise ValueError(
+                f"{type(sampler).__name__} has num_replicas={replicas}, so the job would see only "
+                "a part of its data. elastic divides batches itself: pass num_replicas=1, rank=0"
             )
 
     def size(self) -> int:

@@ -296,19 +296,13 @@ class Sharded(Script):
             return [weight.parameter._version for weight in self.frozen]
 
     def check_frozen(self, versions: list[int]) -> None:
-        """Warns of in-place changes to frozen weights, which last if those are borrowed or kept."""
-        names = []
+        """Refuses in-place changes to frozen weights, which last if those are borrowed or kept."""
         for weight, old, new in zip(self.frozen, versions, self.frozen_versions(), strict=True):
-            unit = self.units[weight.unit]
-            if old != new and not unit.rewrites_frozen:
-                unit.rewrites_frozen = True
-                names.append(weight.name)
-        if names:
-            warn(
-                f"the model changes the frozen {names[0]} in place. With shard=True, how long that "
-                "change lasts depends on the mesh, and so do the results: change a copy of the "
-                "weight, or pass shard=False"
-            )
+            if old != new and not self.units[weight.unit].rewrites_frozen:
+                raise RuntimeError(
+                    f"the model changes the frozen {weight.name} in place. With shard=True, the "
+                    "results would depend on the mesh: change a copy of it, or pass shard=False"
+                )
 
     def versions(self) -> list[int]:
         with unguarded():
