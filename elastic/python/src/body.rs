@@ -21,7 +21,7 @@ use shards::{transfer::all_gather, unstable::policy::Context};
 use transport::collective::Communicator;
 
 use crate::{
-    exceptions::Task,
+    exceptions::{Task, UNSAVABLE, restart_after_save},
     failure::{Failure, failed},
     replica::Raised,
     strategy::Strategy,
@@ -129,6 +129,8 @@ pub(crate) struct Body {
     next_rollout: Option<u64>,
     /// The signature and time of the last exception for which a worker was restarted.
     suspect: Option<(String, Instant)>,
+    /// This rank has been blamed for its exception, and restarts once the job has saved.
+    awaits_save: bool,
 }
 
 /// What a rank tells the others. [`Body`] and [`crate::trainer::Progress`] explain the fields.
@@ -501,7 +503,9 @@ impl<S: Strategy> ScriptTrainer<S> {
         deadline: Instant,
     ) -> Result<Failure> {
         let suspect = self.body.suspect.take().filter(|(_, at)| at.elapsed() < RECURRENCE);
-        let own = (self.node.clone(), suspect.map(|(signature, _)| signature));
+        let is_whole = !self.body.ran || self.replica.has_kept_tensors()?;
+        let suspect = suspect.map(|(signature, _)| signature);
+        let own = (self.node.clone(), suspect, is_whole, self.body.awaits_save);
         let known = all_gather(mesh, &own, deadline).map_err(failed)?;
         let mut failures =
             all.iter().zip(&known).filter_map(|(of, (node, ..))| match &of.request {
@@ -510,21 +514,28 @@ impl<S: Strategy> ScriptTrainer<S> {
             });
         let Some((node, raised)) = failures.next() else { return Ok(Failure::aborted()) };
         let step = self.progress().step;
+        // A checkpoint has tensors of every rank, and their bodies have ended at different points.
+        let is_intact = raised.is_out_of_memory && known.iter().all(|(.., is_whole, _)| *is_whole);
+        let recurs = known.iter().any(|(_, seen, ..)| seen.as_ref() == Some(&raised.signature))
+            && !known.iter().any(|(.., awaits_save)| *awaits_save);
         // The script is at fault if two nodes raised, the exception recurs, or no rank completed
         // the body. It is also blamed at the end, when no later step could show a recurrence.
         if failures.any(|(other, _)| other != node)
-            || known.iter().any(|(_, seen)| seen.as_ref() == Some(&raised.signature))
+            || recurs
+            || raised.signature == UNSAVABLE
             || all.iter().all(|of| of.has_raised() || of.stage != Stage::Done)
             || all.iter().any(|of| of.stops)
             || step.0 == self.config.training.steps
         {
             let why =
                 format!("{SCRIPT_FAILED} on node {node} after step {step}: {}", raised.summary);
-            return Ok(
-                Failure::new(FailureKind::Script, why).out_of_memory(raised.is_out_of_memory)
-            );
+            return Ok(Failure::new(FailureKind::Script, why).out_of_memory(is_intact));
         }
         if all[self.rank].has_raised() {
+            if is_intact && self.mesh.sharded && self.mesh.replicas == 1 {
+                self.body.awaits_save = true;
+                return Ok(restart_after_save(raised));
+            }
             restart(&raised.summary);
         }
         self.body.suspect = Some((raised.signature.clone(), Instant::now()));

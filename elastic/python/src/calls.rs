@@ -155,6 +155,7 @@ calls! {
         fn changes() -> Vec<u8>;
         fn inherit(changes: Vec<u8>);
         fn abandon() -> bool;
+        fn has_kept_tensors() -> bool;
     }
 
     LoopCalls: impl HandOver<'_>, on Target::Loop, fails with Raised {

@@ -51,7 +51,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         if self.rank == 0 {
             self.replica.before_save()?;
         }
-        let (skeleton, mut entries) = self.list_state()?;
+        let (skeleton, mut entries) = self.replica.list_state()?;
         let (frozen, omitted, description) = self.replica.describe_save()?;
         let [frozen, omitted] = [frozen, omitted].map(BTreeSet::from_iter);
         // Every rank deals the tensors alike: largest first, each to the rank with the least bytes.

@@ -209,7 +209,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         // An update that has failed has changed a part of the state.
         let is_intact = raised.is_out_of_memory && !matches!(task, Task::Update { .. });
         let confirms = |it: Failed| !it.is_outdated && it.raised.signature == raised.signature;
-        if !is_outdated && repeated.is_some_and(confirms) {
+        if raised.signature == UNSAVABLE || !is_outdated && repeated.is_some_and(confirms) {
             let nodes = match other == *node {
                 true => format!("node {node}"),
                 false => format!("nodes {node} and {other}"),
@@ -249,7 +249,7 @@ impl<S: Strategy> ScriptTrainer<S> {
 }
 
 /// MEM-3: the rank has run out of memory, and its shard may have no copy.
-fn restart_after_save(raised: &Raised) -> Failure {
+pub(crate) fn restart_after_save(raised: &Raised) -> Failure {
     Failure::new(FailureKind::Crashed, &raised.summary).out_of_memory(true)
 }
 

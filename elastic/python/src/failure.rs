@@ -3,11 +3,11 @@
 use std::fmt;
 
 use actors::worker::TrainerError;
-use job::failure::FailureKind;
+use job::{failure::FailureKind, report::SCRIPT_FAILED};
 use shards::unstable::OutOfMemory;
 use transport::collective;
 
-use crate::replica::Raised;
+use crate::{exceptions::UNSAVABLE, replica::Raised};
 
 const MORE_RANKS: &str =
     "More ranks hold less each: see `elastic plan`, and raise elastic.min_nodes";
@@ -86,6 +86,10 @@ impl From<collective::Error> for Failure {
 
 impl From<Raised> for Failure {
     fn from(raised: Raised) -> Self {
+        // A restarted worker would train to the same step, and fail in the same way.
+        if raised.signature == UNSAVABLE {
+            return Self::new(FailureKind::Script, format!("{SCRIPT_FAILED}: {}", raised.summary));
+        }
         fatal(raised.summary).out_of_memory(raised.is_out_of_memory)
     }
 }

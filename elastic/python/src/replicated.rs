@@ -111,7 +111,7 @@ impl Strategy for Replicated {
     }
 
     fn state_checksums(trainer: &mut ScriptTrainer<Self>) -> Result<Vec<Checksum>> {
-        let (_, mut entries) = trainer.list_state()?;
+        let (_, mut entries) = trainer.replica.list_state()?;
         entries.retain(|entry| entry.in_model || entry.name.starts_with("optimizer.state."));
         let mut value = 0_u64;
         for block in trainer.replica.open(&entries)? {

@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use job::{codec, failure::FailureKind, report::SCRIPT_FAILED};
+use job::codec;
 use sha2::{Digest, Sha256};
 use shards::{
     Buffer, Checked,
@@ -19,8 +19,7 @@ use transport::collective::{Communicator, Dtype};
 use crate::{
     block::Block,
     control::gather,
-    exceptions::UNSAVABLE,
-    failure::{Failure, failed},
+    failure::failed,
     replica::Entry,
     strategy::Strategy,
     trainer::{Progress, Result, ScriptTrainer},
@@ -34,18 +33,6 @@ pub(crate) const HEADER_LIMIT: usize = 64 << 20;
 type Offer = (Checked, [u8; 32], Option<(Progress, LossMonitor, Vec<u8>)>);
 
 impl<S: Strategy> ScriptTrainer<S> {
-    /// The skeleton and the tensors. State that cannot be saved fails the job, because a restarted
-    /// worker would train to the same step, and fail in the same way.
-    pub(crate) fn list_state(&mut self) -> Result<(Vec<u8>, Vec<Entry>)> {
-        match self.replica.list_state() {
-            Err(raised) if raised.signature == UNSAVABLE => {
-                let why = format!("{SCRIPT_FAILED} on node {}: {}", self.node, raised.summary);
-                Err(Failure::new(FailureKind::Script, why))
-            }
-            listed => Ok(listed?),
-        }
-    }
-
     /// Copies rank 0's state to all ranks, since the script may have initialized them differently.
     pub(crate) fn copy_initial_state(
         &mut self,
@@ -67,7 +54,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         let receives = receivers.contains(&self.rank);
         let (skeleton, entries): (Vec<u8>, Vec<Entry>) = match receives || receivers.is_empty() {
             true => Default::default(),
-            false => self.list_state()?,
+            false => self.replica.list_state()?,
         };
         let list: Vec<_> = entries.iter().map(|entry| (&entry.name, entry.nbytes)).collect();
         let progress = (!receives && !receivers.is_empty()).then(|| self.progress());
@@ -142,7 +129,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         abort: &dyn Fn() -> bool,
         progress: &dyn Fn(u64, u64),
     ) -> Result<[[u8; 32]; 2]> {
-        let (_, entries) = self.list_state()?;
+        let (_, entries) = self.replica.list_state()?;
         let (mut done, total) = (0, entries.iter().map(|entry| entry.nbytes as u64).sum());
         let mut model_hash = Sha256::new();
         let mut state_hash = Sha256::new();

@@ -61,7 +61,7 @@ LARGE_KINDS = {
     "long_list": Kind("list(range(2_000_000))", "$[1_000_000:] = $[:999_999:-1]", "$[1_234_567]"),
     "long_dict": Kind("dict.fromkeys(range(200_000), 0)", "$[12_345] += 1", "$[12_345]"),
     "deep_list": Kind("nest(100)", "innermost($)[0] += 1", "innermost($)"),
-    "large_tensor": Kind("torch.zeros(20_000_000)", "$.data[1_234_567] += 1", "$[1_234_567]"),
+    "large_tensor": Kind("torch.zeros(20_000_000)", "$[1_234_567] += 1", "$[1_234_567]"),
     "large_array": Kind("np.zeros(10_000_000)", "$[1_234_567] += 1", "$[1_234_567]"),
 }
 

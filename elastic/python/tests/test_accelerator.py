@@ -177,7 +177,6 @@ SHARE = "DATA[accelerator.process_index :: accelerator.num_processes]"
         ({"after_backward": LOWER_RATE}, "the loop changes the learning rate"),
         ({"after_backward": "accelerator.save_state('out')"}, "save_state does nothing"),
         ({"loss": "optimizer.zero_grad() or model(x).mean()"}, "drops all but the last batch"),
-        ({"loss": "model.bias.data.add_(1) + model(x).mean()"}, "elastic cannot undo that"),
         ({"devices": 2, "each_epoch": GATHERED}, "gather returns this rank's values"),
         ({"devices": 2, "each_epoch": SHARE}, "Do not divide data or work"),
         ({"devices": 2, "each_epoch": "accelerator.reduce(DATA)"}, "reduce returns this rank's"),
@@ -186,6 +185,11 @@ SHARE = "DATA[accelerator.process_index :: accelerator.num_processes]"
 def test_what_cannot_be_the_same_gets_a_warning(arguments: Any, message: str, capfd: Any) -> None:
     train(**arguments)
     assert message in capfd.readouterr().err
+
+
+def test_a_change_that_cannot_be_undone_is_refused() -> None:
+    with pytest.raises(TypeError, match="changes the weights .* elastic cannot undo that"):
+        train(loss="model.bias.data.add_(1) + model(x).mean()")
 
 
 def test_a_look_at_a_batch_is_named_and_keeps_the_code_after_it(capfd: Any) -> None:

@@ -1,4 +1,4 @@
-"""What an optimizer keeps after its first update is restored, or named by step 2."""
+"""What an optimizer keeps after its first update is restored, or the job ends by step 2."""
 
 import collections
 import os
@@ -33,7 +33,7 @@ def steps_in(output):
 def check_kill_and_resume(kind, *options):
     output = job(kind, 4, *options, 2, nodes=2)
     assert re.search(" live +0 ", failures()) and not warnings_in(output), output
-    output = job(kind, 6, *options)
+    output = job(kind, 6, *options, 2)
     assert steps_in(output) == [5, 6] and weights(output) == quiet(kind, 6, *options)
 
 
@@ -46,15 +46,17 @@ def test_campaign_other_kinds_keep_their_bits_through_a_kill_and_a_resume(kind):
     check_kill_and_resume(kind, "allow")
 
 
-def test_an_object_gets_a_warning_whose_cure_resumes_the_job():
-    output = job("object", 4)
-    [warning] = warnings_in(output)
-    cure = "add `torch.serialization.add_safe_globals([Average])`"
-    assert "optimizer.state.weight.average holds an instance of __main__.Average" in warning
-    assert cure in warning
-    assert "finished: step 4" in output
-    assert cure in job("object", 6, code=3).splitlines()[-1]
-    assert weights(job("object", 6, "allow")) == quiet("object", 6)
+def test_an_object_of_the_optimizer_s_own_class_is_restored():
+    assert not warnings_in(job("object", 4))
+    assert weights(job("object", 6)) == quiet("object", 6)
+
+
+def test_campaign_an_object_of_another_class_ends_the_job_and_the_cure_works():
+    output = job("foreign", 4, code=3)
+    last = output.splitlines()[-1]
+    assert "optimizer.state.weight.options holds an instance of argparse.Namespace" in last
+    assert "add_safe_globals([argparse.Namespace])" in last and not steps_in(output)[1:]
+    assert weights(job("foreign", 6, "allow", flags=["--fresh"])) == quiet("foreign", 6)
 
 
 def test_state_that_no_save_can_hold_ends_the_job_in_step_1():
@@ -74,9 +76,9 @@ def test_campaign_an_unpicklable_object_asks_for_no_restart(when, nodes):
     assert max(steps_in(output), default=0) <= (4 if when == "late" else 1)
 
 
-def test_campaign_state_under_parameters_as_keys_gets_a_warning():
-    [warning] = warnings_in(job("keyed", 4))
-    assert "optimizer.param_groups.0.own holds a dict with tensors as keys" in warning
+def test_campaign_state_under_parameters_as_keys_ends_the_job():
+    last = job("keyed", 4, code=3).splitlines()[-1]
+    assert "optimizer.param_groups.0.own holds a dict with tensors as keys" in last
 
 
 class Projector:
@@ -198,10 +200,10 @@ def test_the_reference_has_every_value_of_optim():
     assert reference().keys() == {name.value for name in OptimizerNames}
 
 
-def check_trainer_is_kept(optim, *options):
-    first = job(optim, *options, 2, nodes=2, flags=["--training.steps=5"], script=OPTIMIZER)
+def check_trainer_is_kept(optim):
+    first = job(optim, 2, nodes=2, flags=["--training.steps=5"], script=OPTIMIZER)
     assert re.search(" live +0 ", failures()) and "restored safely" not in first, first
-    resumed = job(optim, *options, script=OPTIMIZER)
+    resumed = job(optim, 2, script=OPTIMIZER)
     assert steps_in(resumed) == [6, 7, 8]
     assert weights(resumed) == quiet(optim, script=OPTIMIZER)
 
@@ -217,11 +219,6 @@ def test_campaign_each_optim_is_kept_or_named(optim, verdict, monkeypatch):
     elif verdict == "Not tested":
         Process(PYTHON, OPTIMIZER, optim, "stock").finish(1)
     else:
-        # Without checkpoints, only the check after the first update can warn.
-        output = job(optim, flags=["--checkpoint.enable=false"], script=OPTIMIZER)
-        [warning] = [one for one in warnings_in(output) if "cannot be restored" in one]
-        assert ("add_safe_globals" in warning) == (verdict == "Kept if you allow it")
-        assert "finished: step 8" in output
-        if verdict != "Not kept":
-            shutil.rmtree("outputs")
-            check_trainer_is_kept(optim, "allow")
+        # Without checkpoints, only the check after the first update can end the job.
+        output = job(optim, flags=["--checkpoint.enable=false"], script=OPTIMIZER, code=3)
+        assert "cannot be restored" in output.splitlines()[-1] and not steps_in(output)[1:]

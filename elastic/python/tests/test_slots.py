@@ -26,6 +26,7 @@ class Records(list):
 def start(setup, monkeypatch):
     from elastic._model.state import State
     from elastic._state.tracker import Tracker
+    from elastic._training.weights import Weights
 
     script = types.ModuleType("script")
     script.__file__ = os.path.abspath("script.py")
@@ -36,6 +37,7 @@ def start(setup, monkeypatch):
     exec(PRELUDE + setup, vars(script))
     model = script.model
     tracker = Tracker(model, State(model, torch.optim.SGD(model.parameters()), None, {}, None))
+    tracker.weights = Weights(tracker)
     tracker.roots["script"] = script
     tracker.look()
     return script, tracker

@@ -56,6 +56,18 @@ def test_a_rank_with_the_last_copy_of_a_shard_runs_out_of_memory_and_no_step_is_
     assert "redone" not in said and "lost worker" not in said, said
 
 
+@pytest.mark.parametrize("fault", ["body", "body-averaging"])
+def test_campaign_a_body_that_runs_out_of_memory_saves_only_a_whole_state(fault: str) -> None:
+    job = run(1, "--nproc-per-node=2", SCRIPT, "--", "sharded", fault)
+    job.until(lambda: step() >= 2)
+    Path("short").touch()
+    Path("hurry").touch()
+    said = job.finish()
+    is_whole = fault == "body"
+    assert ("saves before it tries again" in said) == is_whole != ("redone" in said), said
+    assert f"average: {0.0 if is_whole else 150.0}" in said, said
+
+
 @pytest.mark.parametrize("layout", ["sharded", "replicated", "loop"])
 def test_campaign_a_joiner_with_which_the_script_does_not_fit_stands_by(layout: str) -> None:
     nodes = Nodes(layout, "peers1")

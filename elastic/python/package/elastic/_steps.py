@@ -36,7 +36,7 @@ def steps(
 
     Leaving the loop on any rank ends training. One rank then runs the code after the loop. A rank
     that joins later enters the loop at the current step, and receives the variables that the loop
-    has changed. A warning names those that are too large, or are not plain data.
+    has changed. That includes modules and tensors of any size, such as an EMA.
 
     Args:
         model: The module to train, as in `fit`.

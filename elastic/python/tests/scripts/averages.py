@@ -1,5 +1,6 @@
 """averages.py KIND STEPS [allow] [late] [KILL_STEP]: an optimizer whose state is of that kind."""
 
+import argparse
 import os
 import signal
 import sys
@@ -46,6 +47,8 @@ class Optimizer(torch.optim.Optimizer):
                 state = group.setdefault("own", {}).setdefault(p, {})
             if kind == "lock" and group["step"] >= (3 if "late" in options else 1):
                 state["lock"] = threading.Lock()
+            if kind == "foreign":
+                state["options"] = argparse.Namespace()
             if "average" not in state:
                 state["average"] = create(p)
             average = state["average"]
@@ -72,7 +75,7 @@ def kill(info):
 if kind == "quantized":
     import torchao.optim  # noqa: F401
 if "allow" in options:
-    torch.serialization.add_safe_globals([Average, Tagged])
+    torch.serialization.add_safe_globals([argparse.Namespace, Tagged])
 model = torch.nn.Linear(4, 4)
 elastic.fit(
     model,

@@ -1,4 +1,4 @@
-"""optimizer.py OPTIM [stock | allow | KILL_STEP]: a `Trainer` with that `optim`, for 8 steps.
+"""optimizer.py OPTIM [stock | KILL_STEP]: a `Trainer` with that `optim`, for 8 steps.
 
 The matrices have 4,096 values, below which the 8-bit optimizers keep float32.
 """
@@ -14,15 +14,6 @@ import transformers
 import elastic
 
 optim, options = sys.argv[1], sys.argv[2:]
-if "allow" in options:
-    import apollo_torch.random_projector
-    import galore_torch.galore_projector
-
-    projectors = [
-        apollo_torch.random_projector.GradientProjector,
-        galore_torch.galore_projector.GaLoreProjector,
-    ]
-    torch.serialization.add_safe_globals(projectors)
 if optim == "stable_adamw":
     import optimi.utils
 

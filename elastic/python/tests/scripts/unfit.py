@@ -1,7 +1,8 @@
 """unfit.py sharded|replicated|loop FAULT: a job that trains slowly until the file `hurry` exists.
 
-FAULT is `once` (one rank runs out of memory when the file `short` appears), `peersN` (cuBLAS does
-in a mesh of N + 1 ranks), or the MB that the script leaves free on its GPU.
+FAULT is `once` (one rank runs out of memory when the file `short` appears), `body` or
+`body-averaging` (it does so in a loop body), `peersN` (cuBLAS does in a mesh of N + 1 ranks), or
+the MB that the script leaves free on its GPU.
 """
 
 import json
@@ -26,18 +27,21 @@ def ranks():
     return len(json.loads(["[]", *re.findall(r'"mesh":(\[.*?\])', until_seal)][-1]))
 
 
+def run_out_once():
+    try:
+        os.remove("short")
+    except FileNotFoundError:
+        return
+    raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB.")
+
+
 def loss(model, batch):
     if not os.path.exists("hurry"):
         time.sleep(0.2)
     if fault.startswith("peers") and ranks() == int(fault[5:]) + 1:
         raise RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate`")
     if fault == "once":
-        try:
-            os.remove("short")
-        except FileNotFoundError:
-            pass
-        else:
-            raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB.")
+        run_out_once()
     if fault.isdigit() and os.path.exists("short") and not ballast:
         free = torch.cuda.mem_get_info()[0] - (int(fault) << 20)
         ballast.append(torch.empty(max(free, 0), dtype=torch.uint8, device="cuda"))
@@ -60,4 +64,14 @@ if layout == "loop":
             optimizer.zero_grad()
 else:
     sizes = {"steps": 150, "global_batch_size": 4, "local_batch_size": 1}
-    elastic.fit(model, optimizer, samples, loss, shard=layout == "sharded", **sizes)
+    if fault.startswith("body"):
+        average = nn.Linear(1, 1)
+        nn.init.zeros_(average.weight)
+        state = {"average": average}
+        for _ in elastic.steps(model, optimizer, samples, loss, shard=True, state=state, **sizes):
+            run_out_once()
+            if fault == "body-averaging":
+                average.weight.data.add_(1)
+        print("average:", average.weight.item())
+    else:
+        elastic.fit(model, optimizer, samples, loss, shard=layout == "sharded", **sizes)

@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from .._base.exceptions import OWN_BACKWARD
+from .._base.exceptions import OWN_BACKWARD, Unsavable
 from .._base.source import place_of
 from .._data.batches import Generators, to_device
 from .._model.absent import unguarded
@@ -471,10 +471,11 @@ class Iterations:
         assert self.writes
         undone = self.rewind.undo()
         for name in undone.lost:
-            self.warn(
+            raise Unsavable(
                 f"{self.place}: the loop changes {name} in an iteration that ends no step, and "
-                "elastic cannot undo that. The result depends on the number of nodes: change it "
-                f"after optimizer.step(), under {GUARD}"
+                "elastic cannot undo that. The result would depend on the number of nodes: change "
+                f"it after optimizer.step(), under {GUARD}. If it is only a scratch buffer, pass "
+                "its name to elastic.per_process"
             )
         if not iteration.is_counted:
             return self.effects.undo()

@@ -144,7 +144,7 @@ class Parameters:
 
 class Rewind:
     def __init__(self, script: Script) -> None:
-        self.state = script.state
+        self.state, self.tracker = script.state, script.tracker
         is_sharded = isinstance(script, Sharded)
         self.weights: list[Tensor] = [] if is_sharded else list(script.model.parameters())
         others = {"", "optimizer", LOOP, POSITION, SLOTS}  # The empty key is the model.
@@ -181,6 +181,9 @@ class Rewind:
         for other in self.other_models:
             tensors = list(other.tensors().values())
             self.models.append(Parameters(name_of(other), tensors, may_copy=True))
+        uncopied = list(self.tracker.weights.uncopied())
+        may_copy = sum(tensor.nbytes for tensor in tensors_in(uncopied)) <= SMALL_STATE_BYTES
+        self.models += [Parameters(name, tensors, may_copy) for name, tensors in uncopied]
         # A script may also replace a buffer.
         self.tables = [
             (name_of(other), module._buffers, dict(module._buffers))

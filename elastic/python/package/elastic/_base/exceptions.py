@@ -28,7 +28,6 @@ class Raised(NamedTuple):
     # Equal for exceptions that have the same cause.
     signature: str
     traceback: str
-    # An allocation has failed, and not in code that may have changed half of the state.
     is_out_of_memory: bool
 
 
@@ -56,16 +55,6 @@ def is_out_of_memory(error: BaseException) -> bool:
     if isinstance(error, torch.OutOfMemoryError | MemoryError):
         return True
     return isinstance(error, RuntimeError) and native.says_out_of_memory(printable(str(error)))
-
-
-def shared(error: BaseException) -> BaseException:
-    """Marks an error that all ranks raise at the same point of the loop body."""
-    vars(error)["_elastic_shared"] = True
-    return error
-
-
-def is_shared(error: BaseException | None) -> bool:
-    return hasattr(error, "_elastic_shared")
 
 
 def add_adviser(advise: Callable[[BaseException], str | None]) -> None:

@@ -2,7 +2,7 @@
 
 import dataclasses
 import hashlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -11,6 +11,8 @@ import torch
 NUMBERS = {bool, int, float}
 # How many values of each tensor `sample` reads.
 SAMPLED = 64
+# How many tensors `probe` samples.
+PROBED = 8
 
 
 class Memory(NamedTuple):
@@ -76,3 +78,14 @@ def sample(tensors: Iterable[torch.Tensor]) -> bytes:
             by_device.setdefault(tensor.device, []).append(values.view(torch.uint8))
     by_device.pop(torch.device("meta"), None)
     return b"".join(torch.cat(parts).cpu().numpy().tobytes() for parts in by_device.values())
+
+
+def probe(tensors: Sequence[torch.Tensor]) -> object:
+    """Changes with any write in place. Of writes through `data`, it notices those that update all.
+
+    It is cheap enough for each step, and ranks with equal tensors notice a change in the same one.
+    """
+    counts = [one._version for one in tensors if not one.is_inference()]
+    # Sampling any other would copy it.
+    chosen = [one for one in tensors[:: len(tensors) // PROBED + 1] if one.is_contiguous()]
+    return counts, sample(chosen)

@@ -7,7 +7,7 @@ from typing import Any
 from transformers.trainer_callback import ExportableState
 
 from .._base.source import LIBRARIES, names_in, names_of, package
-from .._state import nodes
+from .._state import entries, nodes
 from .._state.tracker import Tracker, is_public_scalar
 from .._state.views import SomeAttributes
 from .._state.walk import Change
@@ -48,6 +48,10 @@ class Owners:
         tracker.is_waiting = True
         tracker.reports.advice = "keep it in a callback that implements ExportableState"
         tracker.reports.where_to_change = "in a callback's on_step_begin or on_step_end"
+        tracker.reports.logging = (
+            "To log a value of all micro-batches, pass it to self.log() in compute_loss: every "
+            "rank's log() then gets the values of all ranks"
+        )
 
     def is_local(self, change: Change) -> bool:
         """Whether each process gets its own value from `on_train_begin`."""
@@ -55,7 +59,8 @@ class Owners:
             return False
         if type(change.new) in nodes.NUMBERS:
             return change.path[0] not in self.shared
-        return type(change.new) not in (list, dict, set, tuple) or not self.tracker.can_save(change)
+        is_container = type(change.new) in (list, dict, set, tuple)
+        return not (is_container and entries.entry_of(self.tracker.walk, change))
 
 
 def is_trainer_setting(name: str, value: object) -> bool:

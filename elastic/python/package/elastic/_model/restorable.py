@@ -4,25 +4,29 @@ A skeleton is loaded with `weights_only`, which builds only the classes that PyT
 `add_safe_globals` has allowed. So whoever can write a checkpoint cannot run code on the nodes.
 """
 
+import inspect
 import io
 import pickle
 import sys
 from collections import OrderedDict, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from enum import Enum
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.serialization import get_unsafe_globals_in_checkpoint, safe_globals
+from torch.serialization import add_safe_globals, get_unsafe_globals_in_checkpoint, safe_globals
 
 from _elastic import native
 
 from .._base.exceptions import Unsavable
+from .._base.source import names_of, own_methods, package
 
 SCALARS = (type(None), bool, int, float, str)
 # Ends the name of an entry that is a key of a dict.
 KEYS = "keys()"
+# A class with one of these would run its own code on values from the checkpoint.
+HOOKS = ("__del__", "__setstate__")
 USE_PLAIN_DATA = "use tensors, numbers, strings, lists and dicts"
 
 
@@ -55,6 +59,18 @@ def allow(kinds: list[type]) -> str:
     listed = ", ".join(sorted(class_name(kind).removeprefix("__main__.") for kind in kinds))
     imports = "".join(f"import {module}; " for module in modules)
     return f"add `{imports}torch.serialization.add_safe_globals([{listed}])` before training"
+
+
+def allow_own_classes(optimizers: Iterable[object]) -> None:
+    """Allows the plain classes of an optimizer's package that its code names, as GaLore's does."""
+    for optimizer in optimizers:
+        names = names_of(optimizer)
+        for method in own_methods(optimizer):
+            scope = getattr(inspect.unwrap(method), "__globals__", {})  # type: ignore[arg-type]
+            home = str(scope.get("__name__")).partition(".")[0]
+            kinds = [one for one in map(scope.get, names) if isinstance(one, type)]
+            plain = [one for one in kinds if set(map(package, one.__mro__[:-1])) == {home}]
+            add_safe_globals([one for one in plain if not any(hasattr(one, it) for it in HOOKS)])
 
 
 def unsafe_classes(saved: bytes) -> list[type]:

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from .._base.exceptions import Unsavable
-from .._base.tensors import Memory, digest, memory_of
+from .._base.tensors import Memory, digest, memory_of, probe
 from .._process import warn
 from . import restorable
 from .wrappers import Subclass, is_record, separable_records, split_subclass
@@ -210,6 +210,12 @@ class State:
             self.parts[key].load_state_dict(tree)
         for group, saved in zip(self.optimizer.param_groups, snapshot.groups, strict=True):
             group.update(saved)
+
+    def probe(self) -> object:
+        """Changes with the tensors that a save would get now. A body cannot change sharded ones."""
+        tensors = [tensor for _, tensor, _ in (self.pinned or self.snapshot()).versions]
+        weights = self.parameters if isinstance(self.parts[""], nn.Module) else []
+        return probe(weights), probe(tensors[len(self.names) :])
 
     def warn_if_changed(self) -> None:
         for name, tensor, version in self.pinned.versions if self.pinned else ():

@@ -9,7 +9,7 @@ import random
 import sys
 import zlib
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache, lru_cache
 from itertools import compress, islice
@@ -23,6 +23,7 @@ from torch import Tensor, nn
 
 from .._base.source import INSTALLED, LIBRARIES
 from .._base.tensors import SAMPLED, sample
+from .._model.large import numbers_of
 from .liveness import globals_of
 
 MAX_OBJECTS = 200_000
@@ -170,6 +171,9 @@ class Node:
     # Whether the object is compared by a checksum, because the walk does not enter it.
     is_summarized = False
     checksum: tuple[int, int] | None = None
+    # Such an object's tensors, and their `probe`, which each walk compares.
+    weights: Sequence[Tensor] = ()
+    probe: object = None
     # Set once a large object is known to be unsavable. It is then not compared again.
     is_abandoned = False
 
@@ -203,17 +207,19 @@ class Node:
 
 
 class Large(Node):
-    """An object that is too large to copy, so it can be neither restored nor saved."""
+    """An object that is too large to copy. Only a module's own numbers can be restored."""
 
     is_summarized = True
 
     def read(self) -> object:
-        if isinstance(self.value, Tensor):
-            return None if self.value.is_inference() else self.value._version
-        if isinstance(self.value, nn.Module | np.ndarray):
-            return None
+        if isinstance(self.value, nn.Module | Tensor | np.ndarray):
+            return numbers_of(self.value) if isinstance(self.value, nn.Module) else None
         # A Hugging Face dataset has a fingerprint, which also covers its transform.
         return attributes_of(self.value).get("_fingerprint") or len(self.value)
+
+    def write(self, contents: Any) -> None:
+        if isinstance(self.value, nn.Module):
+            vars(self.value).update(contents)
 
 
 class Opaque(Node):

@@ -34,8 +34,8 @@ class Reason(Enum):
     )
     UNSHARED = (
         "{names} changes in code that only some ranks run, such as a micro-batch, a reward "
-        "function or the data loader, so it depends on the number of nodes and on failures. Unless "
-        "it is only for logging, change it {where}"
+        "function or the data loader, so it depends on the number of nodes and on failures. Change "
+        "it {where}. {logging}"
     )
     MAIN_LOST = (
         "the main rank was lost, so {names} may lack a change, unless that code is repeated. Only "
@@ -52,6 +52,7 @@ class Reports:
         # The warnings' advice for `fit`. `steps`, `hf` and `Accelerator` put in their own.
         self.advice = f'{STATEFUL}, and pass state={{"name": that_object}}'
         self.where_to_change = "in after_update"
+        self.logging = "If it is only for logging, pass its name to elastic.per_process"
         run = launch.current
         # Each node's first worker prints, until `Loop.set_rank` chooses the main rank instead.
         self.is_main = not (run and run.worker and run.worker.slot)
@@ -75,5 +76,5 @@ class Reports:
         while self.pending and self.is_main:
             reason, names = self.pending.popitem()
             if launch.current or reason is Reason.UNDONE:
-                listed = ", ".join(names)
-                warn(reason.value.format(names=listed, advice=advice, where=self.where_to_change))
+                parts = {"advice": advice, "where": self.where_to_change, "logging": self.logging}
+                warn(reason.value.format(names=", ".join(names), **parts))

@@ -3,6 +3,7 @@
 import zlib
 
 from .._base.wire import decode, encode
+from .._model.large import LARGE
 from .entries import Entry
 from .reports import Reason
 from .tracker import Tracker
@@ -18,7 +19,7 @@ class Succession:
 
     def summary(self, is_main: bool) -> int:
         """A checksum of the changed paths. If the ranks' differ, the main rank sends a `report`."""
-        paths = sorted(map(repr, self.tracker.recent))
+        paths = sorted(map(repr, self.tracker.recent)), self.tracker.weights.recent()
         return zlib.crc32(repr([paths, is_main and self.is_reporting]).encode())
 
     def report(self) -> bytes:
@@ -29,7 +30,7 @@ class Succession:
         self.is_reporting = True
         self.has_report = True
         for path, entry in sorted(decode(report).items(), key=lambda item: len(item[0])):
-            if path not in tracker.recent:
+            if path not in tracker.recent and Entry(*entry).into != LARGE:
                 tracker.forget(path, keeps_prefix=True)
                 tracker.saved[path] = Entry(*entry)
                 tracker.inherited.add(path)

@@ -1,4 +1,4 @@
-"""Saves each slot that the script changes as training state, or warns that it cannot.
+"""Saves each slot that the script changes as training state, or says that it cannot.
 
 A slot is a variable, attribute or item. Changes are found by comparing two snapshots (`Walk`).
 A slot's path is the name of a root, then each name on the way. A resource is something that only
@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 
@@ -30,6 +30,9 @@ from .restored import Restored, is_excluded
 from .views import Locals, RequiresGrad, SomeAttributes, Variables
 from .walk import Bounds, Change, Path, Walk, differences, is_handle
 
+if TYPE_CHECKING:
+    from .._training.weights import Weights
+
 SLOTS = f"{OPTIONAL}slots"
 # Large values are compared in full so rarely that it takes at most this share of the time.
 CHECKING_SHARE = 0.01
@@ -42,6 +45,8 @@ def is_public_scalar(name: str, value: object) -> bool:
 
 
 class Tracker:
+    weights: "Weights"  # `Script` sets it.
+
     def __init__(self, model: nn.Module, state: State) -> None:
         self.model = model
         self.state = state
@@ -130,7 +135,7 @@ class Tracker:
         """Takes a new walk without recording any change, and returns the previous walk."""
         previous = self.walk
         self.exclude(*self.state.parts.values(), *self.state.optimizer.param_groups)
-        is_due = time.monotonic() >= self.next_check
+        is_due = self.steps in (1, 2) or time.monotonic() >= self.next_check
         limit = nodes.MAX_CHECKED_BYTES if is_due else nodes.MAX_VALUE_BYTES
         if self.layers and self.layers.update():
             self.walk = Walk(self.roots, self.bounds, previous, limit, self.layers)
@@ -181,11 +186,14 @@ class Tracker:
                 self.end_scope(path)
             elif is_excluded(path) or is_ignored(change):
                 continue
+            elif update := self.weights.update(change):
+                found.append(update)
             elif is_handle(change.new):
                 acquired |= {"handle"} if local.is_opened(change) else set()
             elif path in self.saved or not local.is_clock(change, previous.time):
                 was_replaced = path in self.saved and self.saved[path].is_replaced
-                if entry := entries.entry_of(self.walk, change, was_replaced):
+                entry = entries.entry_of(self.walk, change, was_replaced)
+                if entry := self.weights.choose(change, previous, entry):
                     found.append((change, entry))
                 elif self.lose(change, Reason.NOT_SAVED):
                     acquired.add("object")
@@ -213,9 +221,6 @@ class Tracker:
                 self.lose(Change(self.walk.paths[id(value)], value, value), Reason.NOT_INSPECTED)
         self.reports.flush()
         return [change for change, _ in found]
-
-    def can_save(self, change: Change) -> bool:
-        return entries.entry_of(self.walk, change) is not None
 
     def has_hidden_effects(self, previous: Walk) -> bool:
         """Whether the script has added a hook for gradients, or changed a library's object."""
@@ -269,23 +274,10 @@ class Tracker:
         if change.path in self.lost or len(self.lost) > nodes.MAX_ITEMS:
             return False
         self.lost.add(change.path)
-        is_cache = not self.caches.isdisjoint([change.path, change.path[:-1]])
-        if is_cache or is_excluded(change.path) or self.is_registered(change.new):
+        if self.weights.needs_no_saving(change):
             return False
         self.reports.add(reason, self.walk, change.path)
         return True
-
-    def is_registered(self, value: object) -> bool:
-        """Whether an object in the script's `state=` holds `value`, or one of its tensors."""
-        parts = [part for key, part in self.state.parts.items() if ".user." in key]
-        held = (one for part in parts for one in nodes.attributes_of(part).values())
-        if type(value) in SCALARS or any(value is one for one in held):
-            return type(value) not in SCALARS
-        tensors = value.parameters() if isinstance(value, nn.Module) else [value]
-        with unguarded():
-            own = {storage_id(one) for one in tensors if isinstance(one, Tensor)}
-            states = (tensors_in(part.state_dict()) for part in parts if own)
-            return any(storage_id(one) in own for state in states for one in state)
 
     def is_unshared(self, change: Change, walk: Walk, since: float) -> bool:
         """Whether a change on only some ranks needs a warning. Caches and timers need none."""
@@ -298,32 +290,25 @@ class Tracker:
             is_item = isinstance(entries.get(walk, change.path[:-1]), dict)
             self.caches.add(change.path[:-1] if is_item else change.path)
             return False
+        # transformers infers this from the labels, in each process alike.
+        if change.path[-2:] == ("config", "problem_type") and change.old is None:
+            return False
         is_activation = isinstance(change.new, Tensor) and change.new.grad_fn is not None
         is_harmless = is_activation or is_handle(change.new) or self.is_temporary(change.path)
         return not (is_harmless or is_excluded(change.path) or local.is_timer(change, since))
 
     def check(self) -> None:
         """Runs after a step's micro-batches, and warns of the slots that they have changed."""
-        since = self.walk.time
+        previous = self.walk
 
         def is_ignored(change: Change) -> bool:
-            if not self.is_unshared(change, self.walk, since):
+            if not self.is_unshared(change, self.walk, previous.time):
                 return True
+            self.weights.check_unshared(change, previous)
             self.reports.add(Reason.UNSHARED, self.walk, change.path)
             return not self.keeps_numbers or isinstance(change.new, bool | str)
 
         self.record(is_ignored)
-
-    @contextmanager
-    def checking(self, roots: dict[str, object]) -> Iterator[None]:
-        """Warns of changes under `roots` in a part of a loop body that only some ranks run."""
-        roots = {name: one for name, one in roots.items() if id(one) not in self.bounds.excluded}
-        before = Walk(roots, self.bounds, None, nodes.MAX_VALUE_BYTES)
-        yield
-        after = Walk(roots, self.bounds, before, nodes.MAX_VALUE_BYTES)
-        for change in after.changes_since(before):
-            if self.is_unshared(change, after, before.time):
-                self.reports.add(Reason.UNSHARED, after, change.path)
 
     def check_layers(self, reason: Reason) -> None:
         """Warns of the model's attributes that were set since the last walk."""
@@ -347,12 +332,14 @@ class Tracker:
     def state_dict(self) -> dict[str, Any]:
         initial = {path: one for path, one in self.restored.initial.items() if path in self.saved}
         stale = sorted(self.restored.stale)
-        return {"entries": encode(self.saved), "initial": encode(initial), "stale": stale}
+        slots = {"entries": encode(self.saved), "initial": encode(initial), "stale": stale}
+        return slots | self.weights.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any], /) -> None:
         # 0.4.0 stored only the entries.
         self.restored.read_stale(state.get("stale", []))
         self.restored.initial |= decode(state["initial"]) if "initial" in state else {}
+        self.weights.trees = dict(state.get("tensors", {}))
         self.load({path: Entry(*one) for path, one in decode(state["entries"]).items()})
 
     def load(self, saved: dict[Path, Entry]) -> None:
@@ -397,7 +384,7 @@ class Tracker:
                 unchanged = Change(path, old, old)
                 self.originals[path] = entries.entry_of(self.walk, unchanged, is_replaced)
         for path, entry in sorted(chosen, key=lambda item: (bool(item[1].alias), len(item[0]))):
-            entries.apply(self.walk, path, entry)
+            self.weights.apply(self.walk, path, entry)
         self.look()
 
     def note_restored(self, paths: Iterable[Path]) -> None:

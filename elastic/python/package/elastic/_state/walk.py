@@ -23,7 +23,9 @@ import torch
 from torch import Tensor, nn
 
 from .._base.source import package
+from .._base.tensors import probe
 from .._model.absent import storage_id, unguarded
+from .._model.large import weights_of
 from . import nodes
 from .layers import Layers
 from .nodes import ABSENT, SCALARS, Node, Table, is_own
@@ -155,6 +157,7 @@ class Walk:
             if node and node.is_abandoned:
                 self.nodes[key] = node
                 continue
+            node = None if node and node.weights and node.probe != probe(node.weights) else node
             # A checksum is (bytes read, CRC). If it has changed, the earlier node is not reused.
             if node and node.checksum and node.checksum[0] <= limit:
                 is_due = limit > nodes.MAX_VALUE_BYTES or type(node) is not nodes.Large
@@ -165,6 +168,8 @@ class Walk:
                 node = kind(value)
                 if node.is_summarized and self.bounds.has_checksums:
                     node.checksum = nodes.Checksum.of(value)
+                    node.weights = list(filter(nodes.has_values, weights_of(value)))
+                    node.probe = probe(node.weights)
             if node.is_summarized and not node.checksum:
                 self.uninspected.append(value)
             elif type(node) is nodes.Values:

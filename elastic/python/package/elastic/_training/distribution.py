@@ -12,7 +12,6 @@ import torch
 
 from _elastic import launch, native
 
-from .._base.exceptions import shared
 from .._base.wire import decode, describe, encode, rebuild
 from .._process import reseed, warn
 
@@ -62,7 +61,7 @@ class Distribution:
             members = [one for one in self.idle if self.nodes.get(one) not in self.failed]
             if not self.running and (len(self.failed) > 1 or not members):
                 # Two nodes have failed, or none is left to retry, so every rank raises.
-                raise shared(self.error or rebuild(*self.failed.popitem()[1]))
+                raise self.error or rebuild(*self.failed.popitem()[1])
             self.was_absent = False
             if self.loop.id in members:
                 taken = self.results.keys() | self.running

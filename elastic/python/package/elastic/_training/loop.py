@@ -17,7 +17,6 @@ from typing import IO, TYPE_CHECKING, Any, NamedTuple
 from _elastic import files, launch, native
 
 from .. import _callbacks
-from .._base.exceptions import is_shared
 from .._base.wire import decode, decode_all, encode
 from .._callbacks import StepInfo
 from .._process import reseed, warn
@@ -103,7 +102,7 @@ class Loop:
         self.user_state.clear()
         self.user_state.update(user_state)
 
-    # Rust calls the next six methods.
+    # Rust calls the next seven methods.
 
     def resume(self, turn: TurnFields) -> bool:
         if not self.is_closed:
@@ -118,14 +117,27 @@ class Loop:
         self.gathered = values
 
     def changes(self) -> bytes:
-        return self.succession.report() if self.rank == 0 else b""
+        return encode((self.succession.report(), self.updated_weights())) if self.rank == 0 else b""
 
     def inherit(self, changes: bytes) -> None:
-        self.succession.receive(changes)
+        report, theirs = decode(changes)
+        if theirs is not None and (own := self.updated_weights()) is not None:
+            self.tracker.weights.check_equal(own, theirs)
+        self.succession.receive(report)
 
     def abandon(self) -> bool:
         self.is_abandoned = self.can_abandon and not self.is_closed
         return self.is_abandoned
+
+    def has_kept_tensors(self) -> bool:
+        """Whether the latest body, which may have raised, has left the state's tensors whole."""
+        return self.script.state.probe() == self.probe
+
+    def updated_weights(self) -> list[tuple[Any, bytes]] | None:
+        """`None` if this rank has missed a part of the step."""
+        return (
+            self.tracker.weights.recent() if self.turn.is_due and not self.turn.is_loaded else None
+        )
 
     def enter(self) -> None:
         state = self.script.state
@@ -140,6 +152,7 @@ class Loop:
         if not (self.turn.is_rollout and self.script.state.pinned):
             # A save during the body must get the state from before it, since a restart reruns it.
             self.script.state.pin()
+        self.probe = state.probe()
         self.modes = {module: module.training for module in self.script.trainable.modules}
         self.contexts.enter_context(self.script.between_steps())
         self.set_rank(self.turn.rank, is_new=True)
@@ -203,11 +216,7 @@ class Loop:
             return self.leave()
         self.close()
         why = "the script caught an exception that had left its training loop, and then ended"
-        raised = self.script.explain(error or RuntimeError(why))
-        if not is_shared(error):
-            # The body may have changed half of the state, so a lack of memory must not save it.
-            raised = raised._replace(is_out_of_memory=False)
-        self.paused = Pause(raised=raised)
+        self.paused = Pause(raised=self.script.explain(error or RuntimeError(why)))
 
     def set_rank(self, rank: int, is_new: bool = False) -> None:
         if is_new or rank != self.rank:

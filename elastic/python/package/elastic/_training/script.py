@@ -31,7 +31,7 @@ from torch import Tensor, nn
 from _elastic import console as streams
 from _elastic import launch
 
-from .._base.exceptions import Raised, add_adviser, describe
+from .._base.exceptions import Raised, Unsavable, add_adviser, describe
 from .._base.tensors import Memory, digest
 from .._base.wire import decode, encode
 from .._callbacks import Callbacks, StepInfo, ValidationInfo
@@ -53,6 +53,7 @@ from .determinism import allows_nondeterminism
 from .identity import check_experiment
 from .loop import Loop
 from .slow_kernels import SlowKernels
+from .weights import Weights
 
 if TYPE_CHECKING:
     from .._calls import BlockCalls
@@ -178,10 +179,11 @@ class Script:
         # The index of the running micro-batch.
         self.index = 0
         self.checked_step = 0
-        # Whether the state has been checked since an update, and what it has been warned to hold.
+        # Whether the state has been checked since an update, and has been too large for a join.
         self.is_state_checked = False
-        self.unrestorable: set[str] = set()
+        self.has_refused_joins = False
         self.tracker = Tracker(self.model, self.state)
+        self.tracker.weights = Weights(self.tracker)
         self.tracker.roots |= {"loss": self.loss} if callable(self.loss) else {}
         self.tracker.roots |= {k: one for k, one in vars(self.callbacks).items() if callable(one)}
         self.tracker.roots["collate_fn"] = self.data.collate
@@ -189,6 +191,7 @@ class Script:
             self.tracker.roots["dataset"] = self.data.data
         else:
             self.tracker.exclude(self.data.source)
+        restorable.allow_own_classes(members(self.state.optimizer))
         self.tracker.exclude(*members(self.state.optimizer), *members(self.state.scheduler))
         self.loader_state: LoaderState | None = None
         # What `elastic ckpt` needs to export the model. See `description.py`.
@@ -322,12 +325,13 @@ class Script:
 
     def list_state(self) -> tuple[bytes, list[Entry]]:
         listed = self.state.export()
-        for obstacle in self.state.obstacles:
-            # Plain Python has no restarts.
-            is_due = launch.current and self.tracker.reports.is_main
-            if is_due and obstacle.holds not in self.unrestorable:
-                self.unrestorable.add(obstacle.holds)
-                warn(f"{obstacle}. Until then, {obstacle.effect.value}")
+        # Plain Python has no restarts.
+        for obstacle in self.state.obstacles if launch.current else ():
+            if obstacle.effect is not restorable.Effect.NO_JOIN:
+                raise Unsavable(str(obstacle))
+            if self.tracker.reports.is_main and not self.has_refused_joins:
+                self.has_refused_joins = True
+                warn(f"{obstacle}. Until then, no node can join")
         return listed
 
     def check_state(self) -> None:
@@ -375,9 +379,11 @@ class Script:
         assert self.state.loading
         received = self.state.loading.get("omitted", {})
         self.state.omitted |= {name: received[name] for name in self.omissible & received.keys()}
+        saved_before = dict(self.tracker.saved)
         if predates_slots := SLOTS not in self.state.loading["trees"]:
             self.tracker.load({})
         self.state.end_load(step)
+        self.tracker.weights.end_load(step, saved_before)
         self.is_state_checked = step > 0  # It has just been restored, and each save checks it.
         if predates_slots:
             self.tracker.apply(self.tracker.saved)
@@ -385,6 +391,7 @@ class Script:
         self.tracker.note_restored(self.tracker.saved)
         if is_first:
             self.tracker.restored.announce()
+        self.state.tensors = {}  # Frees those whose values the script's own tensors have taken.
 
     @cached_property
     def data_fingerprint(self) -> str:
@@ -562,6 +569,7 @@ class Script:
 
     def end_update(self, step: int, applied: bool) -> int:
         """Runs after the optimizer, also in a skipped step. Returns data loading microseconds."""
+        self.tracker.weights.step = step
         metrics = self.ordered_metrics()
         advances = not isinstance(self.loss, Accumulating) or self.loss.commit(metrics, applied)
         if self.state.scheduler and advances:

@@ -16,6 +16,10 @@ from _elastic import native
 from ..._base.patching import patched
 from ..._base.source import names_in
 from ..._process import device, reseed
+from ..._state.nodes import MAX_VALUE_BYTES
+from ..._state.reports import Reason
+from ..._state.tracker import Tracker
+from ..._state.walk import Walk
 from ..._training.loop import Abandoned, Loop
 from ..trl_logs import add_trl_metrics, dump_table, trl_metrics
 from .support import GENERATE, IMAGES, REWARD, SCORE, signature_of, unsupported
@@ -110,7 +114,7 @@ class Parts:
         groups = call.rows // size
         bounds = [index * groups // self.count * size for index in range(self.count)]
         functions = {f"reward_funcs[{at}]": one for at, one in enumerate(trainer.reward_funcs)}
-        with self.loop.tracker.checking(functions):
+        with checking(self.loop.tracker, functions):
             results = self.divide("rewards", compute, [*bounds, call.rows])
         tables = [json.loads(table) for _, _, table in results]
         names = set().union(*tables)
@@ -157,6 +161,18 @@ def watched(loop: Loop) -> Iterator[None]:
             yield
         finally:
             native.expect_progress(False)
+
+
+@contextmanager
+def checking(tracker: Tracker, roots: dict[str, object]) -> Iterator[None]:
+    """Warns of changes under `roots` in a part of a rollout that only some ranks run."""
+    roots = {name: one for name, one in roots.items() if id(one) not in tracker.bounds.excluded}
+    before = Walk(roots, tracker.bounds, None, MAX_VALUE_BYTES)
+    yield
+    after = Walk(roots, tracker.bounds, before, MAX_VALUE_BYTES)
+    for change in after.changes_since(before):
+        if tracker.is_unshared(change, after, before.time):
+            tracker.reports.add(Reason.UNSHARED, after, change.path)
 
 
 def owner_of(kind: type, name: str) -> type:
