@@ -10,8 +10,9 @@ use dcp::Dir;
 const CHUNK_BYTES: u64 = 64 << 20;
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
-/// Copies `source` to the folder `name` of a bucket, and retries until `timeout`. An existing
-/// folder of that name is moved to `name.old-N`.
+/// Copies `source` to the folder `name` of a bucket, or the reverse, and retries until `timeout`.
+/// An existing folder of that name is moved to `name.old-N`. A name like `best/step-2` is a new
+/// version instead: once it is complete, all others in `best` are removed.
 pub fn upload(
     source: &Path,
     bucket: &Path,
@@ -19,9 +20,13 @@ pub fn upload(
     timeout: Duration,
 ) -> Result<(), dcp::Error> {
     let source = Dir::at(source)?;
-    let root = Dir::at(bucket)?;
+    let (mut root, version) = (Dir::at(bucket)?, name.split_once('/'));
+    let name = version.map_or(name, |(parent, name)| {
+        root = root.join(parent);
+        name
+    });
     let began = Instant::now();
-    let mut has_started = false;
+    let mut has_started = version.is_some();
     let mut attempt = || {
         if has_started {
             root.remove(name)?;
@@ -29,7 +34,9 @@ pub fn upload(
             move_aside(&root, name)?;
         }
         has_started = true;
-        copy(&source, &root.join(name))
+        copy(&source, &root.join(name))?;
+        let versions = if version.is_some() { root.list()? } else { Vec::new() };
+        versions.iter().filter(|it| *it != name).try_for_each(|it| root.remove(it))
     };
     while let Err(error) = attempt() {
         if began.elapsed() >= timeout {
@@ -65,6 +72,7 @@ fn unused_name(root: &Dir, name: &str) -> Result<String, dcp::Error> {
 }
 
 fn copy(from: &Dir, to: &Dir) -> Result<(), dcp::Error> {
+    to.make()?;
     for name in from.list()? {
         if !from.path_of(&name).is_file() && !from.join(&name).list()?.is_empty() {
             copy(&from.join(&name), &to.join(&name))?;

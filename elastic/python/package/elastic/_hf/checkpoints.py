@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.distributed.checkpoint.state_dict_loader import load
 from transformers import PreTrainedModel
 
-from _elastic import launch
+from _elastic import launch, results
 
 from .._base.patching import patched
 from .._model.units import Weight
@@ -26,6 +26,7 @@ STATE = "trainer_state.json"
 POINTER = "elastic.json"
 # A copy of the best weights in the job's checkpoint folder, since `output_dir` may be node-local.
 BEST = "best-model"
+NOT_COPIED = ("optimizer.pt", *results.PRIVATE)
 
 
 class Origin(NamedTuple):
@@ -128,34 +129,45 @@ def write(trainer: Any, save: Callable[[], None], step: int) -> None:
 
     with patched(state, save_to_json=atomically):
         save()
-    kept, best = best_model_folder(), state.best_model_checkpoint
-    if kept and trainer.args.load_best_model_at_end and best and Path(best).name == folder.name:
+    run, best = launch.current, state.best_model_checkpoint
+    if run and trainer.args.load_best_model_at_end and best and Path(best).name == folder.name:
         try:
-            copy_weights(folder, kept / folder.name)
+            keep_best(run, folder)
         except OSError as error:
-            return warn(f"cannot copy {folder} to {kept}, so only this node may have it: {error}")
-        for other in set(kept.iterdir()) - {kept / folder.name}:
-            shutil.rmtree(other, ignore_errors=True)
+            warn(f"cannot copy {folder} to {job_folder()}, so only this node may have it: {error}")
 
 
-def best_model_folder() -> Path | None:
-    folder = launch.current.checkpoint_folder() if launch.current else None
-    return folder / BEST if folder else None
+def keep_best(run: launch.Launch, folder: Path) -> None:
+    """Replaces the copy of the best weights in the job's checkpoint folder."""
+    if (local := run.checkpoint_folder()) is None:
+        found = (it for it in folder.rglob("*") if it.is_file() and it.name not in NOT_COPIED)
+        paths = {it.relative_to(folder): it for it in found}
+        return results.upload(run, paths, f"{BEST}/{folder.name}", folder.parent)
+    copy_weights(folder, local / BEST / folder.name)
+    for other in set((local / BEST).iterdir()) - {local / BEST / folder.name}:
+        shutil.rmtree(other, ignore_errors=True)
+
+
+def fetch_best(run: launch.Launch, folder: Path) -> None:
+    """Restores `folder` from that copy, if there is one."""
+    if (local := run.checkpoint_folder()) is None:
+        partial = folder.with_name(f".{folder.name}.download")
+        shutil.rmtree(partial, ignore_errors=True)
+        source = f"{job_folder().rstrip('/')}/{BEST}/{folder.name}"
+        results.transfer(run, source, folder.parent, partial.name)
+        if (partial / STATE).is_file():
+            copy_weights(partial, folder)
+        shutil.rmtree(partial)
+    elif (local / BEST / folder.name).is_dir():
+        copy_weights(local / BEST / folder.name, folder)
 
 
 def copy_weights(source: Path, target: Path) -> None:
     """Copies a checkpoint without its optimizer state, with hard links where possible."""
-
-    def link_or_copy(source: str, target: str) -> None:
-        try:
-            os.link(source, target)
-        except OSError:
-            shutil.copyfile(source, target)
-
     partial = target.with_name(f".{target.name}.partial")
     shutil.rmtree(partial, ignore_errors=True)
-    ignore = shutil.ignore_patterns("optimizer.pt")
-    shutil.copytree(source, partial, ignore=ignore, copy_function=link_or_copy)
+    ignore = shutil.ignore_patterns(*NOT_COPIED)
+    shutil.copytree(source, partial, ignore=ignore, copy_function=results.link_or_copy)
     shutil.rmtree(target, ignore_errors=True)
     partial.rename(target)
 
@@ -202,12 +214,13 @@ def find_best(setup: "Setup") -> None:
         tensors = {name: value for name, value in model.state_dict().items() if name in names}
         load(tensors, checkpoint_id=Path(job_folder(), f"step-{step}"), no_dist=True)
     elif best is not None and not Path(best, STATE).is_file():
-        if (kept := best_model_folder()) and (kept / Path(best).name).is_dir():
-            return copy_weights(kept / Path(best).name, Path(best))
-        raise FileNotFoundError(
-            f"load_best_model_at_end: {best} is not on this node. Put output_dir on a file system "
-            "that all nodes share, and run the command again"
-        )
+        if launch.current:
+            fetch_best(launch.current, Path(best))
+        if not Path(best, STATE).is_file():
+            raise FileNotFoundError(
+                f"load_best_model_at_end: {best} is neither on this node nor in {BEST} in the "
+                "checkpoint folder. Copy it to this node, and run the command again"
+            )
 
 
 def job_folder() -> str:

@@ -4,13 +4,14 @@ import inspect
 import sys
 from contextlib import ExitStack, nullcontext
 from functools import partial, wraps
+from pathlib import Path
 from typing import Any
 
 import torch
 import transformers
 from torch import nn
 
-from _elastic import launch
+from _elastic import launch, results
 
 from .._base.patching import patched
 from .._base.source import names_in
@@ -90,6 +91,7 @@ class Base(Parent):  # type: ignore[misc]
             assume_wrapper(self.model)  # The script may expect DDP's `module` and `no_sync`.
         with patched(self, _training=training):
             training.run()
+        results.folders.insert(0, Path(self.args.output_dir).resolve())
         checkpoints.find_best(setup)
         return self._finalize_training(None, setup.samples, training.progress.started)
 
@@ -124,6 +126,8 @@ class Base(Parent):  # type: ignore[misc]
     def _save(self, output_dir: str | None = None, state_dict: Any = None) -> None:
         if self._training and not self.args.should_save:
             return
+        if results.folders and output_dir and not self._training:
+            results.folders.append(Path(output_dir).resolve())
         with ExitStack() as stack:
             if self._training:
                 wanted = partial(checkpoints.is_saved, self.model)
