@@ -239,13 +239,12 @@ def compare_merge(folder: Path, draw: random.Random, kind: str) -> str:
         # No head has a bias, so PEFT cannot merge it either.
         assert done.returncode == 1 and "has a lora_bias" in done.stderr, (settings, done.stderr)
         return f"refused {settings}"
+    if "PEFT has not saved their rows" in done.stderr:
+        assert done.returncode == 1 and not torch.equal(reloaded, theirs), (settings, done.stderr)
+        return f"refused {settings}"
     assert done.returncode == 0, (settings, done.stderr)
     limit = TOLERANCE * max(1, float(theirs.abs().max()))
     ours = logits(families.load(folder / "merged"))
-    if "PEFT has not saved their rows" in done.stderr:
-        assert not torch.equal(reloaded, theirs), (settings, done.stderr)
-        # Only the positions before the new tokens can be reproduced.
-        ours, theirs, reloaded = (it[:, : IDS.shape[1]] for it in (ours, theirs, reloaded))
     gap = float((ours - theirs).abs().max())
     assert gap < limit, (settings, gap)
     is_lost = float((reloaded - theirs).abs().max()) >= limit

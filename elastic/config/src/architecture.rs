@@ -77,7 +77,8 @@ impl Resolved {
         // An invalid model is reported later.
         let Ok(shape) = config.shape() else { return Ok(()) };
         let Ok(family) = Family::named(&shape.name) else { return Ok(()) };
-        let is_balanced = config.moe().is_some_and(|moe| moe.load_balance_coeff.is_some());
+        // By default, a new job has no bias that its export would lose.
+        let is_balanced = config.model.load_balance_coeff.is_some_and(|step| step > 0.0);
         let exports = config.checkpoint.last_save_in_hf || config.checkpoint.last_save_in_litgpt;
         if is_balanced && exports && !config.uses_lora() {
             self.notes.extend(weights::lost_bias_warning(family));

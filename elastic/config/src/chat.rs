@@ -24,7 +24,7 @@ use minijinja::Value;
 use self::template::Template;
 pub use self::{
     endings::Endings,
-    stop::{ALPACA, Stop, add_litgpt_style, add_prompt_format, add_template},
+    stop::{ALPACA, Stop, add_eos_tokens, add_litgpt_style, add_prompt_format, add_template},
 };
 use crate::{Config, Field, schema::PromptStyle};
 

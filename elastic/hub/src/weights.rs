@@ -106,8 +106,8 @@ pub fn lost_bias_warning(family: &Family) -> Option<String> {
     let mut names = family.hugging_face.layer_tensors.iter().flat_map(|row| row.1);
     (!names.any(|name| Moe::is_balance_bias(name))).then(|| {
         format!(
-            "transformers' {} has no expert bias, so the exported model may choose other experts: \
-             for an exact export, train with model.load_balance_coeff = 0 and model.aux_loss_coeff",
+            "transformers' {} has no expert bias (model.load_balance_coeff), so the exported model \
+             may choose other experts",
             family.name
         )
     })

@@ -144,7 +144,8 @@ impl Validations {
         Forecast { freq: if freq > 0 { freq } else { self.gap }, micros, done: self.last_step }
     }
 
-    fn scores(&self) -> impl Iterator<Item = Score> {
+    /// The losses that are kept, the lowest first.
+    pub fn scores(&self) -> impl Iterator<Item = Score> {
         self.scores.into_iter().flatten()
     }
 }

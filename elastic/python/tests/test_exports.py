@@ -20,10 +20,10 @@ import torch
 import torch.distributed.checkpoint as dcp
 import transformers
 from architectures import CLASSES, IDS, build, logits
-from commands import elastic, write_records
+from commands import elastic, write_model, write_records, write_tokenizer
 from harness import ELASTIC, ROOT, run
 from other_models import write_other_model
-from test_results import PEFT_SCRIPT, tensors
+from test_results import PEFT_SCRIPT, edit, tensors
 
 
 def train(model):
@@ -45,7 +45,7 @@ def save(model, omits, edit=lambda description: description):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(frozen, "are_saved", lambda: not omits)
         described = description.describe(model, trained)
-    described["samples"] = description.samples(model, trained)
+    described |= {"samples": description.samples(model, trained), "tokenizer": {}}
     needed = described.get("adapter", {}).get("tensors", {}).values()
     kept = {it.data_ptr() for name, it in model.state_dict().items() if name in needed}
     weights = frozen.tensors_of(model, trained) if omits else {}
@@ -373,20 +373,32 @@ def test_a_checkpoint_without_the_values_of_changed_keys_needs_them():
         new = ("config", "layout", "layers", "lacking", "omitted")
         return {key: value for key, value in description.items() if key not in new}
 
-    model = load(max_position_embeddings=99)
-    assert outcome(model, save(model, False, as_released)) == "matches"
-    # The layers have copied this value, but 0.5.0 listed the key all the same.
-    model = load()
-    model.config.rms_norm_eps = 0.5
-    path = save(model, False, lambda it: as_released(it) | {"changed": ["rms_norm_eps"]})
-    assert outcome(model, path) == "matches"
-    command = [ELASTIC, "ckpt", "to-hf", path, "again"]
-    said = subprocess.run(command, capture_output=True, text=True, check=True).stderr
-    assert "warning: the job had another rms_norm_eps" in said
+    model = load(rms_norm_eps=0.5)
+    assert "another rms_norm_eps" in outcome(model, save(model, False, as_released))
     model = load(num_hidden_layers=1)
     assert "another num_hidden_layers" in outcome(model, save(model, False, as_released))
     model.config.save_pretrained("own")
     assert outcome(model, "step-1", "--hf-assets-path own") == "matches"
+
+
+def test_a_checkpoint_without_its_changed_tokenizer_needs_that():
+    model = edited(resize)
+    write_tokenizer("own")
+    for released in ({"has_own_tokens": True}, {"tokenizer": None}):
+        path = save(model, False, lambda it, released=released: it | released)
+        assert "--hf-assets-path" in outcome(model, path)
+        assert outcome(model, path, "--hf-assets-path own") == "matches"
+
+
+def test_an_adapter_that_is_not_the_trained_model_is_refused():
+    path = save(lora(load(rms_norm_eps=0.5)), False)
+    assert "another rms_norm_eps" in elastic(f"ckpt to-peft {path} adapter", 1)
+    model = lora(load())
+    model.base_model.model.model.norm.weight.requires_grad_()
+    assert "norm.weight" in elastic(f"ckpt to-peft {save(model, False)} adapter", 1)
+    lora(load()).save_pretrained("adapter")
+    edit("adapter/adapter_config.json", r=4)
+    assert "its scale is unknown" in elastic("ckpt to-hf adapter merged", 1)
 
 
 def test_experts_that_are_stored_transposed_stay_so():
@@ -420,7 +432,7 @@ def test_a_job_records_its_configuration_and_the_checksums_of_its_frozen_weights
     run(1, "train.py").finish()
     model = published.from_pretrained("model", num_hidden_layers=1)
     assert outcome(peft.PeftModel.from_pretrained(model, "own"), "outputs") == "matches"
-    assert "had another num_hidden_layers" in elastic("ckpt to-peft outputs adapter")
+    assert "had another num_hidden_layers" in elastic("ckpt to-peft outputs adapter", 1)
     stored = tensors("model")
     stored["model.layers.0.mlp.experts.3.up_proj.weight"][-1, -1] += 1
     safetensors.torch.save_file(stored, "model/model.safetensors", {"format": "pt"})
@@ -443,7 +455,7 @@ source.save(trainer, "result")
 """
 
 
-def test_campaign_an_export_says_that_it_lacks_the_scripts_tokens():
+def test_campaign_an_export_has_the_scripts_tokens():
     write_other_model("olmo2")
     write_records()
     Path("train.py").write_text(ADDS_TOKENS)
@@ -451,9 +463,50 @@ def test_campaign_an_export_says_that_it_lacks_the_scripts_tokens():
     Path("model/special_tokens_map.json").write_text(json.dumps({"pad_token": eos}))
     run(1, "train.py").finish()
     assert transformers.AutoTokenizer.from_pretrained("result").pad_token == "<yes>"
-    assert "lacks the tokens that the script has added" in elastic("ckpt to-hf outputs first")
-    assert "warning" not in elastic("ckpt to-hf outputs second --hf-assets-path own")
-    assert len(transformers.AutoTokenizer.from_pretrained("second").tokenize("<yes>")) == 1
+    for folder, flags in [("first", ""), ("second", "--hf-assets-path own")]:
+        assert "warning" not in elastic(f"ckpt to-hf outputs {folder} {flags}")
+        assert len(transformers.AutoTokenizer.from_pretrained(folder).tokenize("<yes>")) == 1
+
+
+CHAT_TEMPLATE = "{% for m in messages %}{{ m.content }}<end>{% endfor %}"
+# It continues an adapter, whose tokenizer is not that of the base model.
+OWN_LOOP = """
+import elastic, peft, torch, transformers
+tokenizer = transformers.AutoTokenizer.from_pretrained("first")
+model = transformers.AutoModelForCausalLM.from_pretrained("model")
+model.generation_config.eos_token_id = [257, 258]
+model = peft.PeftModel.from_pretrained(model, "first", is_trainable=True)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+loss = lambda model, ids: model(input_ids=ids, labels=ids).loss
+data = [torch.tensor([40, 41, 258])] * 4
+elastic.fit(model, optimizer, data, loss, steps=1, global_batch_size=2, local_batch_size=2)
+"""
+
+
+def assert_has_the_jobs_tokens(folder):
+    tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
+    assert tokenizer.chat_template == CHAT_TEMPLATE and tokenizer.tokenize("<end>") == ["<end>"]
+    assert transformers.GenerationConfig.from_pretrained(folder).eos_token_id == [257, 258]
+
+
+def test_campaign_the_exports_of_a_continued_adapter_have_its_tokenizer():
+    write_model()
+    lora(transformers.AutoModelForCausalLM.from_pretrained("model")).save_pretrained("first")
+    tokenizer = transformers.AutoTokenizer.from_pretrained("model", chat_template=CHAT_TEMPLATE)
+    tokenizer.add_tokens(["<end>"])
+    tokenizer.save_pretrained("first")
+    Path("train.py").write_text(OWN_LOOP)
+    run(1, "train.py").finish()
+    for command in ("to-hf", "to-peft"):
+        elastic(f"ckpt {command} outputs {command}")
+        assert_has_the_jobs_tokens(command)
+
+
+def test_a_stored_checkpoint_keeps_its_tokenizer_although_its_source_has_moved():
+    """The test above wrote the fixture. Never record it again."""
+    shutil.unpack_archive(ROOT / "chaos-tests/released/script-tokenizer.tar.gz")
+    elastic("ckpt to-hf step-1 result --hf-assets-path model")
+    assert_has_the_jobs_tokens("result")
 
 
 LORA = {"target_modules": ["q_proj", "lm_head"]}

@@ -160,11 +160,11 @@ def test_adapters_do_not_change_their_meaning_in_silence() -> None:
     tune = f"--data data.jsonl {SHORT} --out_dir"
     elastic(f"finetune model {tune} first")
     elastic(f"finetune first/checkpoint/adapter-1 {tune} second")
-    assert "on top of the adapter" in elastic("ckpt to-peft second stacked")
-    assert Path("stacked/adapter_model.safetensors").exists()
+    assert "on top of the adapter" in elastic("ckpt to-peft second stacked", 1)
     start = "--checkpoint.initial_load_path second"
-    said = elastic(f"finetune model {tune} third {start} --lora_alpha 64")
-    assert "--lora_alpha = 64 rescales" in said and "would have the wrong base" in said, said
+    assert "would have the wrong base" in elastic(f"finetune model {tune} wrong {start}", 2)
+    said = elastic(f"finetune first/checkpoint/adapter-1 {tune} third {start} --lora_alpha 64")
+    assert "--lora_alpha = 64 rescales" in said, said
     assert "merge them with" in elastic(f"finetune-full model {tune} fourth {start}", 2)
     elastic("ckpt average first second --out mean")
     Process(ELASTIC, "generate", "--ckpt=mean", "--tokens=0").finish()

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 from pathlib import Path
@@ -14,7 +15,7 @@ import tokenizers
 import torch
 import transformers
 from commands import TEMPLATE, elastic, hub_double, result, write_model, write_records
-from harness import PYTHON, ROOT, Process, run
+from harness import ELASTIC, PYTHON, ROOT, Process, free_port, run
 from other_models import write_other_model
 from test_finetune import MODELS, TUNE, edit_config, result_folder
 
@@ -511,3 +512,109 @@ def test_campaign_llama_cpp_converts_the_result_and_gives_its_answer(kind, recip
         answer = chat.stdout.readline()
         chat.kill()
     assert answer in (b"yes<|im_end|>\n", b"yes<|endoftext|>\n")
+
+
+EXPERTS = (
+    "run --standalone 1 --model.name qwen3_moe --model.flavor byte-1M --model.n_layers 1 "
+    "--model.dim 16 --model.moe_inter_dim 8 --model.head_dim 8 "
+    "--training.dataset_path data.jsonl --training.seq_len 16 --training.steps 2"
+)
+
+
+def test_experts_are_exported_exactly_or_only_on_request():
+    write_records(count=400)
+    elastic(f"{EXPERTS} --dump-folder new")
+    assert "bias" not in elastic("ckpt to-hf new exact")
+    # 0.6.0 stored this job of the same line. It has a bias, although its settings name none.
+    shutil.unpack_archive(ROOT / "chaos-tests/released/experts-bias.tar.gz")
+    assert "--drop-expert-bias" in elastic("ckpt to-hf old dropped", 1)
+    assert "has no expert bias" in elastic("ckpt to-hf old dropped --drop-expert-bias")
+    said = elastic(f"{EXPERTS} --dump-folder old --checkpoint.last_save_in_hf")
+    assert "has no expert bias" in said and Path("old/checkpoint/export-2/config.json").exists()
+
+
+def test_adapters_on_a_checkpoints_weights_are_merged_and_no_advice_names_a_model():
+    write_model()
+    write_records()
+    line = "model --data data.jsonl --train.max_steps 1 --precision 32-true --out_dir"
+    elastic(f"finetune-full {line} full")
+    assert "remove" not in elastic("ckpt to-hf full model", 1)
+    elastic(f"finetune {line} lora --checkpoint.initial_load_path full")
+    assert Path("lora/checkpoint/export-1/config.json").exists()
+    assert "for the weights of full" in elastic("ckpt to-peft lora adapter", 1)
+    Path("hf-model").mkdir()
+    assert " hf-model-2 " in elastic(f"finetune {line} plain")
+
+
+BEST = """
+import elastic, transformers
+model = transformers.AutoModelForCausalLM.from_pretrained("model")
+rows = [{"input_ids": [40, 41 + n], "labels": [40, 41 + n]} for n in range(2)]
+arguments = transformers.TrainingArguments(
+    ".", max_steps=4, per_device_train_batch_size=1, learning_rate=0.1, eval_strategy="steps",
+    eval_steps=1, save_steps=1, load_best_model_at_end=True, hub_token="planted",
+)
+class LosesItsFiles(transformers.TrainerCallback):
+    def on_epoch_end(self, args, state, *_, **__):
+        import shutil
+        shutil.rmtree(state.best_model_checkpoint, ignore_errors=True)
+trainer = elastic.hf(transformers.Trainer)(
+    model, arguments, train_dataset=rows[:1] * 4, eval_dataset=rows[1:], callbacks=[LosesItsFiles()]
+)
+trainer.train()
+trainer.save_model()
+"""
+
+
+def test_campaign_the_best_model_and_the_output_dir_reach_a_bucket():
+    import boto3
+    from moto.server import ThreadedMotoServer
+
+    write_model()
+    Path("train.py").write_text(BEST)
+    server = ThreadedMotoServer("127.0.0.1", port := free_port(), verbose=False)
+    server.start()
+    url = f"http://127.0.0.1:{port}"
+    keys = {"AWS_ENDPOINT_URL": url, "AWS_REGION": "us-east-1"}
+    try:
+        bucket = boto3.resource("s3", "us-east-1", endpoint_url=url).create_bucket(Bucket="bucket")
+        said = run(1, "train.py", "--checkpoint.folder=s3://bucket/job", **keys).finish()
+        stored = {it.key: it.get()["Body"].read() for it in bucket.objects.all()}
+    finally:
+        server.stop()
+    assert "copied to s3://bucket/job/final" in said
+    final = {name.removeprefix("job/final/") for name in stored if "/final/" in name}
+    assert final == {"config.json", "generation_config.json", "model.safetensors"}
+    [best] = [it for it in stored if re.fullmatch(r"job/best-model/.*/model\.safetensors", it)]
+    assert "checkpoint-4" not in best and stored[best] == stored["job/final/model.safetensors"]
+    assert not [name for name, content in stored.items() if b"planted" in content]
+
+
+SAVES = """
+import elastic, shutil, sys, torch
+if "--cleans" in sys.argv:
+    shutil.rmtree("out", ignore_errors=True)
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+loss = lambda model, batch: model(batch).sum()
+data = torch.ones(8, 1)
+elastic.fit(model, optimizer, data, loss, steps=40, global_batch_size=2, local_batch_size=1)
+torch.save(model.state_dict(), "out/model.pt")
+"""
+
+
+def test_campaign_a_dry_run_leaves_the_users_model_alone():
+    Path("train.py").write_text(SAVES)
+    Path("out").mkdir()
+    (model := Path("out/model.pt")).write_text("trained")
+    refusal = f"would overwrite or remove {model.absolute()}"
+    for line in ("run train.py --print-config -- --cleans", "chaos train.py -- --cleans"):
+        assert refusal in elastic(line, 2)
+    line = "chaos train.py --nodes 2 --faults kill-worker --checkpoint.command 'touch published'"
+    said = Process(ELASTIC, *shlex.split(line))
+    said.until(lambda: said.child.poll() is not None)
+    assert refusal in said.output() and model.read_text() == "trained"
+    model.unlink()
+    for _ in range(2):  # The model of a dry run is not the user's.
+        elastic(line)
+    assert not Path("published").exists()

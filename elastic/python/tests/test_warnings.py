@@ -9,13 +9,12 @@ from harness import ROOT
 TABLE = ROOT / "chaos-tests/warnings.tsv"
 CLASSES = {"speed", "harmless", "chosen", "stored", "fault", "relay"}
 # Lower it with each fix. Never raise it: do the right thing by default, or refuse the job.
-FAULTS = 43
+FAULTS = 38
 
 # The paths below elastic/ that are scanned, and those among them that are not.
-SCOPE = r"(config|prepare|hub)/src/|src/command/(run|plan|init|finetune|preflight)\b"
+SCOPE = r"(config|prepare|hub|script-export)/src/|src/command/(run|plan|init|finetune|preflight|checkpoint)\b"
 LEFT_OUT = [
     r"tests\.rs$",
-    r"config/src/chat/stop\.rs|hub/src/published/",  # Exports.
     r"init/spot/|run/preemption/",  # Fleets.
     r"run/(torchrun/|watch/(command|outbox)\.rs)",  # Other programs, and retries to reach them.
 ]

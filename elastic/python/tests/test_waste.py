@@ -63,6 +63,8 @@ def test_the_best_checkpoint_is_named_and_outlasts_retention_and_a_restart():
     records[0]["output"] = "NEVER"
     Path("data.jsonl").write_text("".join(json.dumps(it) + "\n" for it in records))
     elastic("init --finetune model --data data.jsonl")
+    # The default keeps it.
+    Path("finetune.toml").write_text(Path("finetune.toml").read_text().replace("keep_best", "#"))
     line = (
         "run finetune.toml --standalone 2 --training.mixed_precision_param float32 --lora.alpha 64 "
         "--optimizer.lr 3e-2 --lr_scheduler.total_steps 24 --training.epochs 100 "
@@ -79,6 +81,12 @@ def test_the_best_checkpoint_is_named_and_outlasts_retention_and_a_restart():
     kept = {it.name for it in Path(named[1][1]).parent.glob("step-*")}
     assert f"step-{best}" in kept and not kept & {f"step-{n}" for n in range(best + 1, 16)}
     assert json.loads(Path("summary.json").read_text())["best_validation"]["step"] == best
+    folder = Path(named[1][1]).parent
+    score = f"{best}, with the validation loss {losses[best]:.5f}"
+    assert f"best checkpoint: step {score}" in elastic(f"ckpt ls {folder}")
+    assert f"best step: {score}" in elastic(f"status --dump-folder {folder.parent}", 4)
+    assert f"step-{best} has the lowest" in elastic(f"ckpt to-peft {folder} last")
+    assert "lowest" not in elastic(f"ckpt to-peft {folder}/step-{best} best")
 
 
 def test_checkpoints_that_will_not_fit_their_disk_are_named_after_the_first():

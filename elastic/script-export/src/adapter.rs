@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use common::{console, error::describe, print::counted};
 use dcp::{
     Checkpoint, Dir, Dtype,
@@ -16,15 +16,20 @@ use hub::{
     published::{self, Model},
 };
 
-use super::{Description, LACKS_TOKENS};
+use super::{Adapter, Description, LACKS_TOKENS};
 
 pub(super) const ADAPTER_WEIGHTS: &str = "adapter_model.safetensors";
+/// Keys of the head and the vocabulary. With PEFT, it is usual to give them again with the base model.
+const HEAD_KEYS: [&str; 6] =
+    ["architectures", "id2label", "label2id", "num_labels", "problem_type", "vocab_size"];
 
 impl Description {
     /// Whether the model has a PEFT adapter whose tensors are all in the checkpoint.
     #[must_use]
     pub fn has_adapter(&self) -> bool {
-        self.adapter.as_ref().is_some_and(|it| it.tensors.values().all(Option::is_some))
+        let is_whole =
+            |it: &Adapter| it.unsaved.is_empty() && it.tensors.values().all(Option::is_some);
+        self.adapter.as_ref().is_some_and(is_whole)
     }
 
     /// Whether the adapter alone makes the source the job's model. Fails if the job's frozen
@@ -53,15 +58,21 @@ impl Description {
     ) -> Result<Report> {
         let adapter = self.adapter.as_ref();
         let adapter = adapter.context("it has no adapter: export it with `elastic ckpt to-hf`")?;
-        if self.has_own_tokens {
-            console::err(&format!("elastic: warning: {LACKS_TOKENS} with the adapter"));
-        }
         if let [first, ..] = &adapter.unsaved[..] {
-            console::err(&format!(
-                "elastic: warning: the adapter lacks {}, such as {first}: it holds one adapter, \
-                 and the modules in modules_to_save",
-                counted(adapter.unsaved.len(), "parameter")
-            ));
+            bail!(
+                "the adapter would lack {}, such as {}: it holds one adapter, and the modules in \
+                 modules_to_save. Merge the model in the script, as the manual's reference shows \
+                 under Models, \"Merging with PEFT\"",
+                counted(adapter.unsaved.len(), "trained parameter"),
+                first.escape_debug()
+            );
+        }
+        if let Some(key) = self.changed_keys().find(|key| !HEAD_KEYS.contains(key)) {
+            bail!(
+                "the job had another {} than its source, which an adapter does not record: export \
+                 the whole model with `elastic ckpt to-hf`",
+                key.escape_debug()
+            );
         }
         let stored =
             BTreeMap::from_iter(checkpoint.tensors().into_iter().map(|it| (it.fqn.clone(), it)));
@@ -97,11 +108,13 @@ impl Description {
                 self.changed.join(", ").escape_debug()
             ));
         }
-        if self.has_answers.is_some() {
+        if self.has_own_tokens {
+            console::err(&format!("elastic: warning: {LACKS_TOKENS}: use the script's tokenizer"));
+        } else if self.has_answers.is_some() || self.tokenizer.is_some() {
             match self.locate(Files::Description).and_then(|it| published::files(&it)) {
                 Ok(mut source) => {
                     source.retain(|name, _| assets::is_asset(name) || name.ends_with(".json"));
-                    self.add_source_files(&mut files, source);
+                    files.extend(source);
                 }
                 Err(error) => console::err(&format!(
                     "elastic: warning: the adapter gets no files of its model: {}",
@@ -109,6 +122,7 @@ impl Description {
                 )),
             }
         }
+        self.add_tokenizer(&mut files);
         self.add_prompt_format(&mut files);
         // transformers would take the folder for a whole model.
         files.remove(CONFIG_FILE);

@@ -27,8 +27,7 @@ pub const DESCRIPTION: &str = "export";
 /// The one that counts the frozen tensors which the checkpoint leaves out.
 pub const OMITTED: &str = "omitted";
 const HEAD: &str = "lm_head.weight";
-const LACKS_TOKENS: &str = "the result's tokenizer lacks the tokens that the script has added. \
-    Save the script's tokenizer with `save_pretrained`, and use that folder";
+const LACKS_TOKENS: &str = "the checkpoint lacks the tokenizer that the script has changed";
 
 /// What a script's model is made of. `_model/description.py` writes it.
 #[derive(Default, Deserialize)]
@@ -63,7 +62,11 @@ pub struct Description {
     /// are unknown if it has tokenized its data itself.
     has_answers: Option<bool>,
     chat_template: Option<String>,
-    /// The script has added tokens to its tokenizer, which only its own files have.
+    /// The files of the script's tokenizer, or no files if it is the source's. `None` if it is unknown.
+    tokenizer: Option<BTreeMap<String, String>>,
+    /// The tokens at which the script's model stops generating.
+    stop_tokens: Vec<u32>,
+    /// The script has changed its tokenizer, but `tokenizer` lacks the files, as it does up to 0.6.0.
     has_own_tokens: bool,
 }
 
@@ -108,6 +111,11 @@ impl Description {
         let has_state = checkpoint.objects().any(|name| name.starts_with("train_state."));
         let job = job.filter(|job| has_state && job.is_trainer_script());
         Ok(job.map(|job| Self::of_arguments(&job, checkpoint)))
+    }
+
+    /// The changed keys of the configuration. 0.5.0 also listed nested configurations in vain.
+    fn changed_keys(&self) -> impl Iterator<Item = &str> {
+        self.changed.iter().map(String::as_str).filter(|key| !key.ends_with("_config"))
     }
 
     /// Describes a checkpoint of 0.4.0's `elastic finetune`, which has no description.

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use common::{console, error::describe};
 use config::{chat, model_json::set_dtype};
 use dcp::{
@@ -18,7 +18,7 @@ use hub::{
 use serde_json::json;
 
 use super::{
-    Adapter, Description, LACKS_TOKENS, Target, adapter::ADAPTER_WEIGHTS, source::has_weights,
+    Adapter, Description, LACKS_TOKENS, Target, adapter::ADAPTER_WEIGHTS, source::given_files,
 };
 
 impl Description {
@@ -29,15 +29,7 @@ impl Description {
         target: &Target,
         progress: Progress<'_>,
     ) -> Result<Report> {
-        if target.source.is_none() && self.has_own_tokens {
-            console::err(&format!("elastic: warning: {LACKS_TOKENS} as --hf-assets-path"));
-        } else if target.source.is_none() && self.has_answers.is_none() {
-            console::err(
-                "elastic: note: the result has the source's tokenizer, chat template and stop \
-                 tokens. To use the job's, give their folder to `elastic ckpt to-hf` as \
-                 --hf-assets-path",
-            );
-        }
+        self.check_tokenizer(target.source)?;
         let Some(Adapter { unsaved, .. }) = &self.adapter else {
             return self.write_model(Box::new(checkpoint), Assets::new(), target, progress);
         };
@@ -58,8 +50,35 @@ impl Description {
         self.write(model.merge(&adapter)?, files, target, progress)
     }
 
+    /// Refuses a checkpoint without the job's tokenizer, if that is known or likely to differ.
+    fn check_tokenizer(&self, given: Option<&Path>) -> Result<()> {
+        let advice = "give a folder with the script's tokenizer, as `save_pretrained` writes it, \
+                      to `elastic ckpt to-hf` as --hf-assets-path";
+        let given = given.map(|it| assets::stored(&hub::assets_folder(&it.to_string_lossy())?));
+        if given
+            .transpose()
+            .context("--hf-assets-path")?
+            .is_some_and(|it| assets::has_tokenizer(&it))
+        {
+            return Ok(());
+        }
+        ensure!(!self.has_own_tokens, "{LACKS_TOKENS}: {advice}");
+        if self.tokenizer.is_none() && self.has_answers.is_none() {
+            ensure!(
+                self.changed_keys().all(|key| key != "vocab_size"),
+                "the script has resized the vocabulary, and the checkpoint has no tokenizer: {advice}"
+            );
+            console::err(&format!(
+                "elastic: note: the checkpoint has no tokenizer, so the result has the source's, \
+                 with its chat template. If the script used another, {advice}"
+            ));
+        }
+        Ok(())
+    }
+
     /// Completes what `Trainer.save_model` has written to `saved`, in a new folder.
     pub fn complete(mut self, saved: &Path, folder: &Path) -> Result<Report> {
+        ensure!(!self.has_own_tokens, "its tokenizer has changed, and has no tokenizer.json");
         // transformers has given the tensors their stored names.
         self.layout.tensors.clear();
         self.has_stored_names = true;
@@ -85,7 +104,7 @@ impl Description {
         let tied = self.tied.iter().filter(|name| !self.layout.tensors.contains_key(*name));
         let model = model.without(&Vec::from_iter(tied.cloned()));
         let changes = self.changes(&model, &*trained)?;
-        self.add_source_files(&mut files, source_files);
+        files.extend(source_files);
         self.write(model.replace(trained, changes)?, files, target, progress)
     }
 
@@ -114,6 +133,9 @@ impl Description {
         if config != stored {
             files.insert(CONFIG_FILE.into(), hub::pretty(&config));
         }
+        if !assets::has_tokenizer(&given_files(to.source)?) {
+            self.add_tokenizer(&mut files);
+        }
         self.add_prompt_format(&mut files);
         let weights = model.tensors(to.dtype)?;
         let files = with_last(files, CONFIG_FILE);
@@ -121,6 +143,7 @@ impl Description {
     }
 
     pub(super) fn add_prompt_format(&self, files: &mut Assets) {
+        chat::add_eos_tokens(&self.stop_tokens, files);
         if self.has_answers == Some(true)
             && let Err(note) = chat::add_template(self.chat_template.as_deref(), files)
         {
@@ -137,8 +160,6 @@ pub fn merge(adapter: &Path, target: &Target, progress: Progress<'_>) -> Result<
     let mut own = assets::stored(adapter)?;
     own.remove(CONFIG_FILE);
     // The adapter's tokenizer and stop tokens win, except over a folder that has only such files.
-    let given = target.source.and_then(|it| hub::assets_folder(&it.to_string_lossy()).ok());
-    let given = given.filter(|it| !has_weights(it)).map(|it| assets::stored(&it)).transpose()?;
-    let files = assets::overlay(assets::overlay(files, own), given.unwrap_or_default());
+    let files = assets::overlay(assets::overlay(files, own), given_files(target.source)?);
     description.write(model.merge(adapter)?, files, target, progress)
 }

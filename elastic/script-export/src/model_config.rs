@@ -2,17 +2,13 @@
 
 use std::path::Path;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use common::console;
 use hub::CONFIG_FILE;
 
 use super::Description;
 
 const GIVE_CONFIG: &str = "give a folder with the job's config.json as --hf-assets-path";
-/// Keys whose change nearly always means another model. Scripts also set others, such as
-/// `rms_norm_eps`, after the layers have copied them.
-const DECISIVE: &str = "num_hidden_layers n_layer n_layers num_layers num_attention_heads n_head \
-    num_key_value_heads head_dim final_logit_softcapping logits_scaling";
 
 impl Description {
     /// The job's configuration, unless the one that was `found`, in the source or in a `given` folder,
@@ -32,8 +28,7 @@ impl Description {
                 name.escape_debug()
             );
         }
-        // 0.5.0 listed the nested configurations of some models that nobody had changed.
-        let changed = Vec::from_iter(self.changed.iter().filter(|key| !key.ends_with("_config")));
+        let changed = Vec::from_iter(self.changed_keys());
         let keys =
             Vec::from_iter(changed.iter().map(|key| key.escape_debug().to_string())).join(", ");
         let Some(own) = self.config.as_ref().filter(|own| own["model_type"] == found["model_type"])
@@ -41,7 +36,7 @@ impl Description {
             self.check_unrecorded(&keys, is_given)?;
             return Ok(found.clone());
         };
-        let has_value = |key: &&String| {
+        let has_value = |&key: &&str| {
             own[key] == found[key] && own["text_config"][key] == found["text_config"][key]
         };
         if is_given && changed.iter().all(has_value) {
@@ -66,7 +61,7 @@ impl Description {
             .any(|key| text[key].as_u64().is_some_and(|count| Some(count) != self.layers))
     }
 
-    /// Refuses to go on without the job's configuration, if its changed `keys` are known to matter.
+    /// Refuses to go on without the job's configuration, unless that is known to be the source's.
     fn check_unrecorded(&self, keys: &str, is_given: bool) -> Result<()> {
         if is_given {
             if !keys.is_empty() {
@@ -76,26 +71,13 @@ impl Description {
                 ));
             }
         } else if !keys.is_empty() {
-            let lost = format!(
-                "the job had another {keys} than its source, and has not recorded the value"
+            bail!(
+                "the job had another {keys} than its source, and has not recorded the value: \
+                 {GIVE_CONFIG}"
             );
-            // 0.5.0 recorded no values, and exported correctly despite a key without an effect.
-            let may_be_right = self.config.is_none() && !keys.split(", ").any(is_decisive);
-            ensure!(may_be_right, "{lost}: {GIVE_CONFIG}");
-            console::err(&format!(
-                "elastic: warning: {lost}. If the script's value took effect, as one does in \
-                 from_pretrained(), the result is not the trained model: {GIVE_CONFIG}"
-            ));
         } else if self.config.is_some() {
-            console::err(&format!(
-                "elastic: warning: the job could not read its source's config.json, which the result \
-                 has. If the script changed that configuration, {GIVE_CONFIG}"
-            ));
+            bail!("the job could not read its source's config.json: {GIVE_CONFIG}");
         }
         Ok(())
     }
-}
-
-fn is_decisive(key: &str) -> bool {
-    DECISIVE.split(' ').any(|known| known == key)
 }

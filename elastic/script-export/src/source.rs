@@ -104,17 +104,23 @@ impl Description {
         })
     }
 
-    /// The source's files replace those in `files`, except for a tokenizer with further tokens.
-    pub(super) fn add_source_files(&self, files: &mut Assets, mut source: Assets) {
-        if self.has_own_tokens && files.contains_key("tokenizer_config.json") {
-            // transformers would let the source's lists of tokens override the script's.
-            let lists = ["tokenizer", "tokenizer_config", "special_tokens_map", "added_tokens"];
-            for name in lists {
-                source.remove(&format!("{name}.json"));
-            }
-        }
-        files.extend(source);
+    /// Replaces the source's tokenizer and templates in `files` by the script's.
+    pub(super) fn add_tokenizer(&self, files: &mut Assets) {
+        let own = self.tokenizer.iter().flatten().filter(|(name, _)| is_plain(name));
+        let own = own.map(|(name, text)| (name.clone(), text.clone().into_bytes())).collect();
+        *files = assets::overlay(std::mem::take(files), own);
     }
+}
+
+/// Whether a file's name, which comes from a checkpoint, stays within the result's folder.
+fn is_plain(name: &str) -> bool {
+    assets::is_asset(name) || !name.contains('/') && !name.starts_with('.')
+}
+
+/// The files in a folder of `--hf-assets-path` that has no model. They win over the job's own.
+pub(super) fn given_files(given: Option<&Path>) -> Result<Assets> {
+    let given = given.and_then(|it| hub::assets_folder(&it.to_string_lossy()).ok());
+    given.filter(|it| !has_weights(it)).map_or(Ok(Assets::new()), |it| assets::stored(&it))
 }
 
 pub(super) fn has_weights(folder: &Path) -> bool {

@@ -8,7 +8,7 @@ use actors::{
 };
 use job::{
     plan::Member,
-    unstable::record::{Condition, Overview},
+    unstable::record::{Condition, Overview, Score},
 };
 
 use super::{
@@ -116,6 +116,9 @@ fn condition_lines(job: &Overview) -> Vec<String> {
     lines.extend(
         job.unused_gpus.as_deref().map(|why| format!("the GPUs are unused: {}", printable(why))),
     );
+    lines.extend(job.validations.best().map(|Score { step, loss }| {
+        format!("best step: {step}, with the validation loss {loss:.5}")
+    }));
     lines.extend(job.node_hours().map(|hours| format!("node hours: {hours:.2}")));
     lines.extend(overview::digest_lines(job));
     lines

@@ -103,6 +103,23 @@ pub fn add_prompt_format(job: &Config, files: &mut Assets) -> Result<()> {
         let Some(text) = text else { bail!("{note}: no token follows a response") };
         bail!("{note}: {text:?} is not one token, so give it to generate as stop_strings");
     };
+    add_eos_tokens(&tokens, files);
+    // Another `eos_token` would change the text of a template that prints it.
+    if prompter.template.is_some_and(|template| !template.mentions("eos_token")) {
+        let token = json!(tokenizer.token(id));
+        for name in [SPECIAL_FILE, "special_tokens_map.json"] {
+            let Some(mut config) = object(files, name) else { continue };
+            if *config["eos_token"].get("content").unwrap_or(&config["eos_token"]) != token {
+                config["eos_token"] = token.clone();
+                files.insert(name.into(), pretty(&config));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Makes transformers stop at these `tokens` too.
+pub fn add_eos_tokens(tokens: &[u32], files: &mut Assets) {
     let configs = [
         (GENERATION_FILE, Some(generation_config(files))),
         (CONFIG_FILE, object(files, CONFIG_FILE)),
@@ -117,18 +134,6 @@ pub fn add_prompt_format(job: &Config, files: &mut Assets) -> Result<()> {
             files.insert(name.into(), pretty(&config));
         }
     }
-    // Another `eos_token` would change the text of a template that prints it.
-    if prompter.template.is_some_and(|template| !template.mentions("eos_token")) {
-        let token = json!(tokenizer.token(id));
-        for name in [SPECIAL_FILE, "special_tokens_map.json"] {
-            let Some(mut config) = object(files, name) else { continue };
-            if *config["eos_token"].get("content").unwrap_or(&config["eos_token"]) != token {
-                config["eos_token"] = token.clone();
-                files.insert(name.into(), pretty(&config));
-            }
-        }
-    }
-    Ok(())
 }
 
 /// [`add_prompt_format`] for a script's result. Without a `template`, the model's own stays.

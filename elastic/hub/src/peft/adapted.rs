@@ -102,7 +102,7 @@ impl Changes {
             None => weight_of(module),
         };
         let is_parameter = settings.lists("target_parameters", &parameter);
-        let scale = settings.scale(if is_parameter { &parameter } else { module }, a.shape[0]);
+        let scale = settings.scale(if is_parameter { &parameter } else { module }, a.shape[0])?;
         let is_transposed = match self.published {
             Some(_) if a.fqn.ends_with("lora_embedding_A") => true,
             Some(_) if !self.has_conv1d && !settings.is_on("fan_in_fan_out") => false,
@@ -196,7 +196,7 @@ impl Changes {
                 b.shape
             );
         };
-        let scale = settings.scale(&format!("{module}.{parameter}"), a.shape[0] / count);
+        let scale = settings.scale(&format!("{module}.{parameter}"), a.shape[0] / count)?;
         // The base model may store `gate_up_proj` as two halves, each with its first row in `B A`.
         let targets = match self.find(&weight(parameter)) {
             Ok(_) => vec![(parameter, 0)],

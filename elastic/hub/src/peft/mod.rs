@@ -142,10 +142,15 @@ impl Adapter {
                 keys::HEAD
             ));
         }
+        if self.was_tied
+            && let Some([head, embedding]) = left_out::other_head(&*model)?
+        {
+            bail!(
+                "its base model ties {head} to {embedding}, but they differ: set \
+                 tie_word_embeddings to false in the base model's config.json, or remove that tensor"
+            );
+        }
         let resized = || {
-            if self.was_tied {
-                left_out::check_tied_head(&*model)?;
-            }
             let changes = Changes {
                 has_hf_names: true,
                 vocab_size: self.vocab_size,

@@ -12,7 +12,6 @@ use super::{
     CONFIG_FILE, USE_PEFT,
     keys::{self, is_selected},
 };
-use crate::left_out::say_once;
 
 const TARGETS: &str = "target_modules";
 const TOKENS: &str = "trainable_token_indices";
@@ -102,7 +101,7 @@ impl Settings {
     }
 
     /// The multiplier of `B A` for a module or parameter. The actual `rank` is only checked.
-    pub(super) fn scale(&self, name: &str, rank: u64) -> f32 {
+    pub(super) fn scale(&self, name: &str, rank: u64) -> Result<f32> {
         let find = |patterns: &[(Regex, f64)]| {
             let matches = |pattern: &Regex| pattern.is_match(name).unwrap_or(false);
             patterns.iter().find(|(pattern, _)| matches(pattern)).map(|(_, value)| *value)
@@ -110,15 +109,13 @@ impl Settings {
         let expected = find(&self.ranks).unwrap_or(self.rank);
         // A tied head uses the embedding's factors, so its configured rank may differ.
         let is_shared = keys::is_head(name) && self.is_on("ensure_weight_tying");
-        if rank as f64 != expected && !is_shared {
-            say_once(format!(
-                "warning: the adapter has factors of rank {rank}, but {CONFIG_FILE} says \
-                 {expected}, which PEFT would refuse. They are scaled for rank {expected}: correct \
-                 r or rank_pattern if that is wrong"
-            ));
-        }
+        ensure!(
+            rank as f64 == expected || is_shared,
+            "has factors of rank {rank}, but {CONFIG_FILE} says {expected}, so its scale is \
+             unknown: correct r or rank_pattern there"
+        );
         let divisor = if self.is_on("use_rslora") { expected.sqrt() } else { expected };
-        (find(&self.alphas).unwrap_or(self.alpha) / divisor) as f32
+        Ok((find(&self.alphas).unwrap_or(self.alpha) / divisor) as f32)
     }
 
     /// The IDs of the tokens whose rows in `module` are trained.

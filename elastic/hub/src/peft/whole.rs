@@ -13,7 +13,7 @@ use super::{
     is_vocabulary,
     keys::{self, Part},
 };
-use crate::{left_out, merged::HF_VOCABULARY};
+use crate::merged::HF_VOCABULARY;
 
 /// Where the output head comes from if the adapter has not saved one.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -106,11 +106,10 @@ pub(super) fn replace(
     let vocab_size = matrices.filter_map(|it| it.shape.first().copied()).max();
     for (name, Origin { stored, .. }) in tensors.iter().filter(|(name, _)| is_vocabulary(name)) {
         if stored.shape.first().copied() < vocab_size {
-            left_out::say_once(format!(
-                "warning: the adapter has new tokens, but PEFT has not saved their rows of \
-                 {name}, so they get the mean of the others: to keep them, list both the \
-                 embedding and the head in modules_to_save"
-            ));
+            let detail = "the adapter has new tokens, but PEFT has not saved their rows: list both \
+                          the embedding and the head in modules_to_save, or merge the model in \
+                          the script that has trained it";
+            return Err(Error::Name { fqn: name.clone(), detail: detail.into() });
         }
     }
     let tensors = tensors.into_iter().map(|(name, origin)| {

@@ -18,8 +18,9 @@ from _elastic import launch, native
 from ._examples import Examples
 from ._hf.tiled_loss import tile_loss
 from ._model.converted import map_converted_weights
-from ._model.description import REVISION, describe, has_own_tokens, samples
+from ._model.description import REVISION, describe, samples
 from ._model.dry_run import empty_model
+from ._model.tokenizer import describe_tokenizer
 from ._process import device, warn
 
 PROCESSOR_FILES = ("processor", "preprocessor", "video_preprocessor")
@@ -220,9 +221,8 @@ class Pretrained:
         """Writes a trainer's adapter, or its model with every tensor and file of this source.
 
         `save_model` would leave out what transformers does not load, such as layers for
-        multi-token prediction. The configuration is the job's. The tokenizer is the source's, with
-        the chat template of `read_examples`, and the end of its answers as a stop token. So if the
-        script changes more of that, call `save_model` instead.
+        multi-token prediction. The configuration and the tokenizer are the job's. With
+        `read_examples`, it has that chat template, and the end of its answers as a stop token.
 
         Args:
             trainer: A `Trainer` that has trained the model from `load`.
@@ -247,7 +247,9 @@ class Pretrained:
             trained = text_parameters(model) | {p for p in model.parameters() if p.requires_grad}
             description = describe(model, trained) | {"samples": samples(model, trained)}
             description |= examples._description() if isinstance(examples, Examples) else {}
-            description["has_own_tokens"] = has_own_tokens(trainer.processing_class)
+            if not (run and run.is_finetune):
+                tokenizer, has_examples = trainer.processing_class, isinstance(examples, Examples)
+                description |= describe_tokenizer(model, description, tokenizer, has_examples)
             if not self._is_from_scratch:
                 native.complete_result(json.dumps(description), str(saved), str(result))
                 saved = result

@@ -12,6 +12,7 @@ from _elastic import files, launch, native
 from ._base import presence, rehearsal
 from ._gpus import warn_of_foreign_memory
 from ._inspection.only_call import check_is_only_call
+from ._model.tokenizer import describe_tokenizer
 from ._process import reseed, setting
 from ._state.restored import warn_of_unknown_names
 from ._training.checks import check_replica
@@ -54,6 +55,8 @@ def turns(script: Script, keys: dict[str, str]) -> Generator[Turn, None, None]:
     if rehearsal.FOLDER:
         # `elastic chaos` compares the files that the script writes.
         files.watch_writes(rehearsal.note_write)
+    if script.described and "tokenizer" not in script.described:
+        script.described |= describe_tokenizer(script.model, script.described)
     script.start()
     with ExitStack() as cleanup:
         cleanup.enter_context(closing(script.data.workers))

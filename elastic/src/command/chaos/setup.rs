@@ -61,10 +61,13 @@ pub(super) fn prepare(
     fs::write(&file, resolved.print()).map_err(|error| uncreatable(&file, &error))?;
 
     let token = format!("E1.{}", uuid::Uuid::new_v4().simple());
+    let own_folder = folder.clone();
     let command = move |node: usize| {
         // This very program, even if its file was replaced meanwhile.
         let mut command = Command::new("/proc/self/exe");
         command.arg0("elastic").arg("run").arg(&file).env("ELASTIC_TOKEN", &token);
+        // Python's `protect_models` then keeps a script from overwriting the user's models.
+        command.env("ELASTIC_CHAOS_FOLDER", &own_folder);
         command.env_remove("ELASTIC_HOST_DISCOVERY_SCRIPT");
         command.envs(gpus.get(node).map(|gpus| (gpus::VISIBLE_DEVICES, gpus)));
         die_with_launcher(&mut command);
@@ -111,6 +114,7 @@ fn pin_trajectory(config: &mut Config, nodes: u32) -> Result<()> {
 fn confine(config: &mut Config) {
     let default = Config::default();
     config.checkpoint.folder = default.checkpoint.folder;
+    config.checkpoint.command = default.checkpoint.command;
     config.metrics.save_tb_folder = default.metrics.save_tb_folder;
     config.metrics.prometheus_listen = None;
     (config.elastic.preemption_notice, config.elastic.preemption_endpoint) = (None, None);

@@ -9,6 +9,8 @@ use dcp::convert::{
 };
 use dcp::value::shown;
 use dcp::{Checkpoint, Dtype};
+use hub::saved::step_of;
+use job::unstable::record::Score;
 use script_export::OMITTED;
 
 use crate::cli::{CkptCommand, ExportDtype};
@@ -16,13 +18,36 @@ use crate::command::{fail, print};
 use crate::exit::Exit;
 
 use super::bar::Bar;
-use super::hugging_face::{from_hf, to_hf, to_litgpt};
-use super::{AddedCommand, Error, average, conclude, is_checkpoint, newest, torchtitan};
+use super::hugging_face::{about, from_hf, to_hf, to_litgpt};
+use super::{AddedCommand, Error, average, best, conclude, is_checkpoint, newest, torchtitan};
 
 /// What safetensors hold.
 const TENSORS: &str = "tensors";
 /// What the formats of PyTorch hold, where nothing may run to read them.
 const VALUES: &str = "plain values and tensors outside of tuples";
+
+/// What to do if an export would not be the trained model.
+#[derive(Clone, Copy)]
+pub(super) enum Inexact {
+    Refuse,
+    /// The user has asked for this export, by a flag or by the job's settings.
+    Warn,
+}
+
+impl Inexact {
+    pub(super) fn allowed_if(flag: bool) -> Self {
+        if flag { Self::Warn } else { Self::Refuse }
+    }
+
+    /// Refuses the export of `path` with the `cure`, or prints `why` it is inexact.
+    pub(super) fn report(self, path: &Path, why: &str, cure: &str) -> Result<(), Error> {
+        match self {
+            Self::Refuse => return Err(about(path)(anyhow::anyhow!("{why}: {cure}"))),
+            Self::Warn => crate::console::err(&format!("elastic: warning: {why}")),
+        }
+        Ok(())
+    }
+}
 
 /// Runs a conversion or a comparison.
 pub(super) fn run(command: CkptCommand) -> Exit {
@@ -40,11 +65,11 @@ pub(super) fn run(command: CkptCommand) -> Exit {
             })
         }
         CkptCommand::ToHf(args) => {
-            converted(&args.target, TENSORS, |progress| to_hf(&args, progress))
+            converted(&args.target, TENSORS, |progress| to_hf(&args, Inexact::Refuse, progress))
         }
         CkptCommand::ToPeft { source, target, export_dtype } => {
             converted(&target, TENSORS, |progress| {
-                super::lora::to_peft(&source, &target, export_dtype, progress)
+                super::lora::to_peft(&source, &target, export_dtype, Inexact::Refuse, progress)
             })
         }
         CkptCommand::FromHf(args) => {
@@ -65,6 +90,9 @@ pub(super) fn run(command: CkptCommand) -> Exit {
 impl AddedCommand {
     pub(in crate::command) fn run(&self) -> Exit {
         conclude(match self {
+            Self::ToHf { args, drop_expert_bias } => converted(&args.target, TENSORS, |progress| {
+                to_hf(args, Inexact::allowed_if(*drop_expert_bias), progress)
+            }),
             Self::Average(args) => {
                 converted(&args.out, TENSORS, |progress| average::run(args, progress))
             }
@@ -118,6 +146,15 @@ pub(super) fn chosen(path: &Path) -> Result<PathBuf, Error> {
     let found = newest(&super::readable(path)?)?;
     if found != path {
         eprintln!("elastic: {} is the newest in {}", found.display(), path.display());
+    }
+    if let Some(own) = found.file_name().and_then(|name| step_of(name.to_str()?))
+        && let Some(Score { step, loss }) = found.parent().and_then(best)
+        && step.0 != own
+    {
+        eprintln!(
+            "elastic: note: this is step {own}, but {} has the lowest validation loss, {loss:.5}",
+            found.with_file_name(format!("step-{step}")).display()
+        );
     }
     Ok(found)
 }
@@ -225,7 +262,7 @@ mod tests {
             export_dtype: None,
             max_shard_size: 1 << 30,
         };
-        to_hf(&to, &mut |_, _| ()).expect("a model");
+        to_hf(&to, Inexact::Refuse, &mut |_, _| ()).expect("a model");
         let export_dtype = Some(ExportDtype::Bfloat16);
         let from = FromHfArgs { source: hf, target: back.clone(), model, export_dtype, ranks: 2 };
         from_hf(&from, &mut |_, _| ()).expect("a checkpoint");
@@ -258,7 +295,8 @@ mod tests {
             };
             let to =
                 ToHfArgs { source, target, model, export_dtype: None, max_shard_size: 1 << 30 };
-            let exported = to_hf(&to, &mut |_, _| ()).map_err(|error| error.to_string());
+            let exported =
+                to_hf(&to, Inexact::Refuse, &mut |_, _| ()).map_err(|error| error.to_string());
             assert_eq!(to.target.exists(), exported.is_ok());
             exported
         };

@@ -18,7 +18,7 @@ use hub::{CONFIG_FILE, folders::move_aside};
 
 use super::{
     Error, FILE_BYTES, Lines, Selected,
-    convert::{dtype, opened},
+    convert::{Inexact, dtype, opened},
     hugging_face::{Model, NO_FLAGS, ToLitgptArgs, to_hf, to_litgpt},
     is_model_key, lora, newest,
 };
@@ -155,14 +155,17 @@ fn ensure(
     let hf_assets_path = assets.filter(|path| path.is_dir() && config.sft.chat_template.is_none());
     let (source, result) = (last, target.clone());
     match format {
-        Format::Peft => lora::to_peft(&source, &target, export_dtype, progress)?,
+        Format::Peft => lora::to_peft(&source, &target, export_dtype, Inexact::Warn, progress)?,
         Format::HuggingFace => {
             let model = HfModel { hf_assets_path, ..NO_FLAGS };
             let args = ToHfArgs { source, target, model, export_dtype, max_shard_size: FILE_BYTES };
-            to_hf(&args, progress)?
+            to_hf(&args, Inexact::Warn, progress)?
         }
         Format::Litgpt => {
-            to_litgpt(&ToLitgptArgs { source, target, hf_assets_path, export_dtype }, progress)?
+            let drop_expert_bias = true;
+            let args =
+                ToLitgptArgs { source, target, hf_assets_path, export_dtype, drop_expert_bias };
+            to_litgpt(&args, progress)?
         }
         Format::Dcp | Format::MergedDcp => {
             let whole: Box<dyn Source> = match format {

@@ -14,7 +14,7 @@ use hub::assets::with_last;
 use hub::{
     CONFIG_FILE, Files,
     assets::{self, Assets},
-    litgpt,
+    left_out, litgpt,
     saved::Saved,
     tokenizer::SPECIAL_FILE,
     torchtitan,
@@ -24,7 +24,7 @@ use job::model::{Family, Moe, Shape, hugging_face::Pretrained};
 
 use super::{
     Error, Selected,
-    convert::{chosen, dtype, opened},
+    convert::{Inexact, chosen, dtype, opened},
     is_model_key, newest, whole as absolute_path,
 };
 use crate::{
@@ -71,8 +71,8 @@ impl Model {
     fn of_folder(path: PathBuf) -> Result<Self, Error> {
         let stored = weights::open(&path).map_err(about(&path))?;
         let mut files = assets::read(&path).map_err(about(&path))?;
-        let names = names(&shape(&NO_FLAGS, &mut files, &path)?, &NO_FLAGS)?;
-        names.check_head(&*stored).map_err(about(&path))?;
+        let mut names = names(&shape(&NO_FLAGS, &mut files, &path)?, &NO_FLAGS)?;
+        keep_head(&*stored, &mut names, &mut files).map_err(about(&path))?;
         // The import borrows the files, which stay open until the command ends.
         let weights = Box::new(names.import(Box::leak(stored))?);
         Ok(Self { path, weights, job: None, files })
@@ -115,6 +115,7 @@ impl Model {
         &self,
         given: &HfModel,
         export_dtype: Option<ExportDtype>,
+        inexact: Inexact,
         write: impl FnOnce(&dyn Source, Assets) -> Result<Report, Error>,
     ) -> Result<Report, Error> {
         let mut files = with_given_assets(self.files.clone(), given)?;
@@ -135,12 +136,42 @@ impl Model {
             true => &torchtitan::split(&stored, &names).map_err(about(&self.path))?,
             false => &stored,
         };
-        let has_biases = model.tensors().iter().any(|it| Moe::is_balance_bias(&it.fqn));
-        if has_biases && let Some(warning) = weights::lost_bias_warning(names.family) {
-            console::err(&format!("elastic: note: {warning}"));
+        if let Some(why) = weights::lost_bias_warning(names.family)
+            && has_expert_bias(model)?
+        {
+            inexact.report(
+                &self.path,
+                &why,
+                "to export it nevertheless, add --drop-expert-bias",
+            )?;
         }
         with_hf_names(&names, model, export_dtype, |weights| write(weights, files))
     }
+}
+
+/// Whether training has moved a load-balancing bias. Under LoRA, they stay at zero.
+fn has_expert_bias(model: &dyn Source) -> Result<bool, Error> {
+    for bias in model.tensors().iter().filter(|it| Moe::is_balance_bias(&it.fqn)) {
+        let mut bytes = vec![0; bias.bytes() as usize];
+        model.read(bias, &dcp::Region::whole(&bias.shape), &mut bytes)?;
+        if bytes.iter().any(|byte| *byte != 0) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Unties an output head that differs from the embedding, as transformers does when it loads one.
+fn keep_head(stored: &dyn Source, names: &mut Names, files: &mut Assets) -> anyhow::Result<()> {
+    if names.tied && left_out::other_head(stored)?.is_some() {
+        names.tied = false;
+        if let Some(file) = files.get_mut(CONFIG_FILE) {
+            let mut config = hub::parse(file)?;
+            config["tie_word_embeddings"] = false.into();
+            *file = hub::pretty(&config);
+        }
+    }
+    Ok(())
 }
 
 /// Whether `path` is one of our checkpoints, even if its files look like a Hugging Face model's.
@@ -169,11 +200,15 @@ pub(super) fn with_hf_names<T>(
     write(&cast)
 }
 
-pub(super) fn to_hf(args: &ToHfArgs, progress: Progress<'_>) -> Result<Report, Error> {
+pub(super) fn to_hf(
+    args: &ToHfArgs,
+    inexact: Inexact,
+    progress: Progress<'_>,
+) -> Result<Report, Error> {
     if let Some(report) = super::script::to_hf(args, progress)? {
         return Ok(report);
     }
-    Model::open(&args.source)?.export(&args.model, args.export_dtype, |weights, files| {
+    Model::open(&args.source)?.export(&args.model, args.export_dtype, inexact, |weights, files| {
         let files = with_last(files, CONFIG_FILE);
         Ok(to_safetensors_folder(weights, &args.target, args.max_shard_size, &files, progress)?)
     })
@@ -193,12 +228,16 @@ pub(in crate::command) struct ToLitgptArgs {
     /// Cast floating-point tensors to this dtype.
     #[arg(long, alias = "export_dtype", value_name = "TYPE")]
     pub(super) export_dtype: Option<ExportDtype>,
+    /// Leave out an expert bias that the format lacks. The export may then choose other experts.
+    #[arg(long, alias = "drop_expert_bias")]
+    pub(super) drop_expert_bias: bool,
 }
 
 pub(super) fn to_litgpt(args: &ToLitgptArgs, progress: Progress<'_>) -> Result<Report, Error> {
     let model = Model::open(&args.source)?;
     let given = HfModel { hf_assets_path: args.hf_assets_path.clone(), ..NO_FLAGS };
-    let exported = model.export(&given, args.export_dtype, |weights, mut files| {
+    let inexact = Inexact::allowed_if(args.drop_expert_bias);
+    let exported = model.export(&given, args.export_dtype, inexact, |weights, mut files| {
         let config = hub::parse(files.get(CONFIG_FILE).ok_or(Error::Model)?);
         let yaml = config.and_then(|config| {
             let context = config["max_position_embeddings"].as_u64().unwrap_or(4096) as usize;
@@ -251,7 +290,7 @@ pub(super) fn from_hf(args: &FromHfArgs, progress: Progress<'_>) -> Result<Repor
     // torchtitan's Llama cannot tie weights, and needs both matrices.
     names.tied &= names.family.name != "llama3";
     let source = weights::open(&locate(Files::All)?).map_err(&failed)?;
-    names.check_head(&*source).map_err(&failed)?;
+    keep_head(&*source, &mut names, &mut files).map_err(&failed)?;
     let renamed = names.import(&*source)?;
     let cast = cast(&renamed, args.export_dtype.map(dtype)).except(Moe::is_balance_bias);
     Ok(to_dcp_with(&cast, &args.target, args.ranks, &Vec::from_iter(files), progress)?)

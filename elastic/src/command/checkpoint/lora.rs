@@ -17,9 +17,9 @@ use serde_json::{Value, json};
 pub(super) use self::names::with_peft_names;
 use super::{
     Error,
-    convert::{chosen, dtype, opened, verified},
+    convert::{Inexact, chosen, dtype, opened, verified},
     hugging_face::about,
-    whole as absolute_path,
+    newest, whole as absolute_path,
 };
 use crate::cli::ExportDtype;
 
@@ -68,6 +68,7 @@ pub(super) fn to_peft(
     source: &Path,
     target: &Path,
     export_dtype: Option<ExportDtype>,
+    inexact: Inexact,
     progress: Progress<'_>,
 ) -> Result<Report, Error> {
     if hub::peft::is_adapter(source) {
@@ -93,16 +94,22 @@ pub(super) fn to_peft(
     }
     let job = path.parent().and_then(Config::recorded).context(NO_JOB).map_err(&refused)?;
     job.check_lora_export(/* merged */ false).map_err(&refused)?;
+    let cure = "merge them with `elastic ckpt to-hf`";
     if let Some(base) = base_model(&job).filter(|base| hub::peft::is_adapter(Path::new(base))) {
-        crate::console::err(&format!(
-            "elastic: warning: the job trained on top of the adapter {base}: load the result onto \
-             a model with that adapter merged, or merge both with `elastic ckpt to-hf`"
-        ));
+        let why = format!("the job trained on top of the adapter {base}, which PEFT does not load");
+        inexact.report(&path, &why, cure)?;
     }
     let keys = &job.checkpoint;
     if let Some(start) = keys.initial_load_path.as_ref().filter(|_| !keys.initial_load_in_hf) {
-        let advice = "check that base_model_name_or_path has its frozen weights";
-        crate::console::err(&format!("elastic: note: the job started from {start}: {advice}"));
+        let earlier = newest(start.as_ref()).ok().and_then(|it| Config::recorded(it.parent()?));
+        if earlier.is_some_and(|earlier| !earlier.uses_lora()) {
+            let why =
+                format!("the adapters are for the weights of {start}, which PEFT does not load");
+            inexact.report(&path, &why, cure)?;
+        } else {
+            let advice = "check that base_model_name_or_path has its frozen weights";
+            crate::console::err(&format!("elastic: note: the job started from {start}: {advice}"));
+        }
     }
     let dir = Dir::at(target)?;
     if dir.list().is_ok_and(|names| !names.is_empty()) {

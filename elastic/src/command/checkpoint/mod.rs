@@ -16,16 +16,18 @@ mod torchtitan;
 
 use std::path::{Path, PathBuf};
 
+use actors::unstable::JobRecord;
 use anyhow::anyhow;
 use common::error::describe;
 use common::print::{bytes, counted, grouped, quoted};
 use dcp::folder::Commit;
 use dcp::value::shown;
-use dcp::{Checkpoint, Dir};
+use dcp::{Checkpoint, Dir, Folder};
 use hub::saved::{self, Found, Saved, found, is_checkpoint, whole};
+use job::unstable::record::Score;
 
 use super::{fail, print};
-use crate::cli::CkptCommand;
+use crate::cli::{CkptCommand, ToHfArgs};
 use crate::exit::Exit;
 use bar::Bar;
 
@@ -72,6 +74,13 @@ impl From<saved::Error> for Error {
 /// The commands that [`CkptCommand`] lacks.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum AddedCommand {
+    ToHf {
+        #[command(flatten)]
+        args: ToHfArgs,
+        /// Leave out an expert bias that the format lacks. The export may then choose other experts.
+        #[arg(long, alias = "drop_expert_bias")]
+        drop_expert_bias: bool,
+    },
     /// Average the weights of several checkpoints.
     Average(average::AverageArgs),
     /// Export a checkpoint's model as LitGPT's lit_model.pth. LoRA adapters are merged into it.
@@ -189,7 +198,19 @@ fn steps(dir: &Path) -> Result<String, Error> {
         let step = step.map_or_else(String::new, grouped);
         text += &format!("{step:>12}  {state:<28}  {size:>10}  {}\n", path.display());
     }
+    text.extend(best(dir).map(|Score { step, loss }| {
+        format!("best checkpoint: step {step}, with the validation loss {loss:.5}\n")
+    }));
     Ok(text)
+}
+
+/// The checkpoint with the lowest validation loss in a job's checkpoint folder.
+fn best(folder: &Path) -> Option<Score> {
+    let folder = Folder::look(Dir::at(folder).ok()?);
+    let validations = JobRecord::read(&folder).ok()??.overview.validations;
+    validations.best()?;
+    let commits = folder.commits().ok()?;
+    validations.scores().find(|it| commits.contains_key(&it.step.0))
 }
 
 /// The checkpoints in a bucket that `--fresh` or a divergence has set aside.
@@ -234,7 +255,6 @@ fn tensors(dir: &Path) -> Result<String, Error> {
 mod tests {
     use std::fs;
 
-    use dcp::Folder;
     use dcp::folder::{Record, stage_name};
     use dcp::{Dtype, FileDigest, Region, Segment, ShardWriter, write_metadata};
 

@@ -197,7 +197,7 @@ fn usage_examples(config: &Config, export: Option<&Path>) -> Vec<String> {
     if config.is_script() && !config.is_trainer_script() {
         let description = described(&config.checkpoint_folder()).ok().flatten();
         return vec![match description.is_some_and(|it| it.has_adapter()) {
-            true => format!("elastic ckpt to-peft {folder} adapter"),
+            true => format!("elastic ckpt to-peft {folder} {}", unused("adapter")),
             false => format!("elastic ckpt dcp-to-torch {folder} checkpoint.pt"),
         }];
     }
@@ -214,8 +214,16 @@ fn usage_examples(config: &Config, export: Option<&Path>) -> Vec<String> {
         Some(path) if hub::peft::is_adapter(path) => Some("  # merges the adapters"),
         _ => load.is_none().then_some(""),
     };
-    let convert = convert.map(|remark| format!("elastic ckpt to-hf {folder} hf-model{remark}"));
+    let target = unused("hf-model");
+    let convert = convert.map(|remark| format!("elastic ckpt to-hf {folder} {target}{remark}"));
     [generate].into_iter().chain(load).chain(convert).collect()
+}
+
+/// A name that the working directory lacks. An earlier export there may be this job's base model.
+fn unused(name: &str) -> String {
+    let numbered = (2..1000).map(|number| format!("{name}-{number}"));
+    let mut names = [name.to_owned()].into_iter().chain(numbered);
+    names.find(|it| !Path::new(it).exists()).unwrap_or_else(|| name.into())
 }
 
 /// The class that loads all of a local export. Those for causal models drop a vision encoder.

@@ -43,9 +43,7 @@ pub(super) fn prepare_quietly(
     resolved: &mut Resolved,
     standalone: Option<u32>,
 ) -> Result<(), ExitError> {
-    // Skip reading a slow bucket if nothing below depends on the stored job.
-    let is_settled = has_own_reader(&resolved.config) && resolved.config.training.epochs.is_none();
-    let start = if is_settled { Start::New } else { resolved.start() };
+    let start = resolved.start();
     prepare_for(resolved, &start, standalone)
 }
 

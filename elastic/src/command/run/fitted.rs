@@ -14,8 +14,14 @@ use crate::{console, launch::role};
 
 const ROWS: &str = "lora.trainable_token_indices";
 /// The keys of this module that affect the results.
-pub(super) const KEYS: [&str; 4] =
-    ["lr_scheduler.warmup_steps", "lora.alpha", ROWS, "model.enable_weight_tying"];
+pub(super) const KEYS: [&str; 6] = [
+    "lr_scheduler.warmup_steps",
+    "lora.alpha",
+    ROWS,
+    "model.enable_weight_tying",
+    "model.load_balance_coeff",
+    "model.aux_loss_coeff",
+];
 
 /// The warmup takes one step in so many, up to the key's default.
 const STEPS_PER_WARMUP_STEP: u64 = 10;
@@ -23,9 +29,12 @@ const STEPS_PER_WARMUP_STEP: u64 = 10;
 const VALIDATION_CAP: u64 = 50;
 /// Training takes at least this many times as long as validation.
 const TRAINING_PER_VALIDATION: f64 = 10.0;
+/// The weight of the auxiliary loss in the Switch Transformer (arXiv 2101.03961).
+const AUX_LOSS_COEFF: f64 = 0.01;
 
 /// Sets the keys that the user has left unset. The data is prepared, and the steps are known.
 pub(super) fn apply(resolved: &mut Resolved, start: &Start, is_standalone: bool) {
+    fit_retention(resolved, start.own_job());
     if dataset::has_own_reader(&resolved.config) {
         return;
     }
@@ -33,7 +42,9 @@ pub(super) fn apply(resolved: &mut Resolved, start: &Start, is_standalone: bool)
     let earlier = start.earlier_job().filter(|job| !job.checkpoint.create_seed_checkpoint);
     fit_warmup(resolved, earlier);
     fit_validation(resolved, earlier.filter(|job| job.validation.enable));
-    match start.earlier_job().cloned().or_else(|| job_of_weights(&resolved.config)) {
+    let job = start.earlier_job().cloned().or_else(|| job_of_weights(&resolved.config));
+    fit_balance(&mut resolved.config, start, job.as_ref());
+    match job {
         Some(job) => keep_model(resolved, &job),
         // Weights that cannot be read are reported when the job copies them.
         None => drop(fit_model(resolved, is_standalone)),
@@ -67,6 +78,46 @@ pub(super) fn check_head(Resolved { config, given, .. }: &Resolved) -> Result<()
         );
     }
     Ok(())
+}
+
+/// Keeps the best checkpoint. A script's own loop validates without `validation.enable`.
+fn fit_retention(Resolved { config, origins, .. }: &mut Resolved, own: Option<&Config>) {
+    let validates = |job: &Config| job.validation.enable || job.is_script();
+    if !origins.contains_key("checkpoint.keep_best") {
+        config.checkpoint.keep_best = match own {
+            Some(job) if validates(job) || !validates(config) => job.checkpoint.keep_best,
+            _ => validates(config),
+        };
+    }
+}
+
+/// Balances the experts with the auxiliary loss if an export would lose their bias. Weights of an
+/// `earlier` job are balanced as they were there.
+fn fit_balance(config: &mut Config, start: &Start, earlier: Option<&Config>) {
+    let has_bias = |config: &Config| {
+        config
+            .extensions()
+            .is_ok_and(|it| it.moe.is_some_and(|moe| moe.load_balance_coeff.is_some()))
+    };
+    let is_lost = |config: &Config| {
+        config::weights::names(config)
+            .is_ok_and(|it| weights::lost_bias_warning(it.family).is_some())
+    };
+    if config.model.load_balance_coeff.is_some() || !has_bias(config) || !is_lost(config) {
+        return;
+    }
+    let keys = &config.checkpoint;
+    let may_load_bias = !matches!(start, Start::New)
+        || keys.initial_load_path.is_some() && !keys.initial_load_in_hf;
+    let keeps_bias = match earlier {
+        Some(job) => job.model.load_balance_coeff != Some(0.0),
+        None => may_load_bias || config.uses_lora() || config.model.aux_loss_coeff == Some(0.0),
+    };
+    if !keeps_bias {
+        let weight = earlier.map_or(Some(AUX_LOSS_COEFF), |job| job.model.aux_loss_coeff);
+        config.model.load_balance_coeff = Some(0.0);
+        config.model.aux_loss_coeff = config.model.aux_loss_coeff.or(weight);
+    }
 }
 
 fn fit_warmup(Resolved { config, origins, .. }: &mut Resolved, earlier: Option<&Config>) {
@@ -127,6 +178,16 @@ fn keep_model(Resolved { config, given, origins, .. }: &mut Resolved, job: &Conf
     let is_same = config.model.pretrained.is_some() && config.model.revision == job.model.revision;
     if is_same && !given.contains_key("model.enable_weight_tying") {
         config.model.enable_weight_tying = job.model.enable_weight_tying;
+    }
+    // No folder has the base model of adapters that were trained on a checkpoint's weights.
+    let keys = &config.checkpoint;
+    let is_on_checkpoint = keys.initial_load_path.is_some() && !keys.initial_load_in_hf;
+    if config.uses_lora()
+        && is_on_checkpoint
+        && keys.last_save_in_hf
+        && !given.contains_key("lora.merge")
+    {
+        config.lora.merge = job.lora.merge || !job.uses_lora();
     }
     if !config.uses_lora() || !job.uses_lora() {
         return;

@@ -90,9 +90,11 @@ pub(super) fn store(
         if path.parent() == Some(folder.root()) {
             return Ok(true);
         }
-        let earlier_job = path.parent().and_then(Config::recorded);
-        for warning in earlier_job.iter().flat_map(|job| changes(config, job)) {
-            console::err(&format!("elastic: warning: {warning}"));
+        // A job that has checkpoints only restores its lost weights.
+        if let Some(earlier) = path.parent().and_then(Config::recorded)
+            && folder.commits()?.is_empty()
+        {
+            check_continued(config, &earlier)?;
         }
         return write(config, &theirs, continues, folder).map(|()| true);
     }
@@ -113,21 +115,26 @@ pub(super) fn check_tokens(config: &Config, source: &dyn Source) -> Result<()> {
     Ok(())
 }
 
-/// Warns of settings that change the meaning of the `earlier` job's adapters.
-fn changes(config: &Config, earlier: &Config) -> impl Iterator<Item = String> {
+/// Checks the settings that change the meaning of the `earlier` job's adapters.
+fn check_continued(config: &Config, earlier: &Config) -> Result<()> {
+    if let Some(base) = &earlier.model.pretrained
+        && config.model.pretrained.is_some()
+        && config.model.revision != earlier.model.revision
+    {
+        bail!(
+            "its adapters are for {base} (revision {}), so this job's exports would have the wrong \
+             base and tokenizer: start again with that model, or merge the adapters with `elastic \
+             ckpt to-hf`",
+            earlier.model.revision.as_deref().unwrap_or("unknown")
+        );
+    }
     let (alpha, old) = (config.lora.alpha, earlier.lora.alpha);
-    let rescaled = (alpha != old).then(|| {
-        format!("lora.alpha = {alpha} rescales the adapters, which were trained with {old}")
-    });
-    let base = earlier.model.pretrained.as_ref();
-    let base = base.filter(|_| config.model.revision != earlier.model.revision).map(|base| {
-        format!(
-            "this job takes the frozen weights of {base} with the adapters, but names another \
-             model, so an export for PEFT would have the wrong base: start again with {base}, or \
-             merge with `elastic ckpt to-hf`"
-        )
-    });
-    rescaled.into_iter().chain(base)
+    if alpha != old {
+        console::err(&format!(
+            "elastic: warning: lora.alpha = {alpha} rescales the adapters, which were trained with {old}"
+        ));
+    }
+    Ok(())
 }
 
 /// Checks that `source` has the job's tensors. If it holds adapters, returns their frozen weights.

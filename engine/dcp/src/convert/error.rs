@@ -13,7 +13,7 @@ pub enum Error {
     #[error(transparent)]
     Checkpoint(#[from] crate::Error),
     /// Nothing is overwritten.
-    #[error("{0} exists already: choose another path, or remove it")]
+    #[error("{0} exists already: choose another path")]
     Exists(PathBuf),
     /// A file that is not what `torch.save` writes.
     #[error("{path} is not a state dict of torch.save: {source}")]

@@ -27,9 +27,9 @@ from .._data.streams import Stream
 from .._examples import Examples, evenly_spaced
 from .._job import Job, overridden
 from .._model import frozen
-from .._model.description import has_own_tokens
 from .._model.dry_run import activation_bytes
 from .._model.optimizers import members
+from .._model.tokenizer import describe_tokenizer
 from .._model.work import describe_work
 from .._process import derive_seed, device, setting, warn
 from .._sharding.sharded import MAX_PARAMETERS_WITH_OPTIMIZER, ROUND_KEY, find_units
@@ -125,11 +125,8 @@ class Setup:
             self.script.estimates["rollout_batches"] = options.rollout_batches
             self.script.estimates["rollout_steps"] = self.data.period // self.micro_batches
         examples = trainer.train_dataset
-        if isinstance(examples, Examples) and self.script.described:
-            self.script.described |= examples._description()
-        if self.script.described and not (run and run.is_finetune):
-            tokenizer = getattr(trainer, "processing_class", None)
-            self.script.described["has_own_tokens"] = has_own_tokens(tokenizer)
+        if self.script.described:
+            self.describe_data(self.script.described)
         if run and run.is_finetune:
             # Only the user's key decides, as for the engine.
             self.keys.pop(frozen.KEY, None)
@@ -148,6 +145,16 @@ class Setup:
                 warn(f"the model's step time cannot be estimated: {error!r}")
             # For `--print-examples`.
             self.keys["training.dataset_path"] = examples._folder
+
+    def describe_data(self, described: dict[str, Any]) -> None:
+        trainer, run = self.trainer, launch.current
+        if has_examples := isinstance(trainer.train_dataset, Examples):
+            described |= trainer.train_dataset._description()
+        if run and run.is_finetune:
+            described["tokenizer"] = {}
+        else:
+            tokenizer = getattr(trainer, "processing_class", None)
+            described |= describe_tokenizer(trainer.model, described, tokenizer, has_examples)
 
     def check_untrained_tokens(self) -> None:
         run, examples = launch.current, self.trainer.train_dataset

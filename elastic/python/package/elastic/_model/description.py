@@ -60,15 +60,6 @@ def describe(model: nn.Module, trained: Iterable[Tensor], folder: str = "") -> d
     return description
 
 
-def has_own_tokens(tokenizer: Any) -> bool:
-    """Whether a script has added tokens to the tokenizer that it loaded."""
-    tokenizer = getattr(tokenizer, "tokenizer", tokenizer)
-    with suppress(Exception):  # It may be no tokenizer, or have no files.
-        stored = type(tokenizer).from_pretrained(tokenizer.name_or_path, local_files_only=True)
-        return len(tokenizer) > len(stored)
-    return False
-
-
 def revision_of(base: Any) -> str | None:
     """The commit of a hub model. transformers does not always keep it, but its cache has it."""
     from huggingface_hub.constants import HF_HUB_CACHE
