@@ -4,7 +4,8 @@ Usage: hub_datasets.py ELASTIC SCRATCH_FOLDER FIRST_SEED END_SEED [known]
 
 Both read a test double of the hub. The files hold no data, so a run ends before a job exists.
 elastic must train on the library's files, with two exceptions, which a warning must name: files
-that it cannot read together with the others, and held-out files that the user did not name.
+that it cannot read together with the others, and held-out files that the user did not name. It may
+refuse a dataset only if it would lose a part, or train on held-out files.
 """
 
 import os
@@ -132,27 +133,34 @@ def loader(path: str) -> str | None:
     return {"jsonl": "json", "ndjson": "json", "tsv": "csv"}.get(found[1], found[1])
 
 
+def is_rightly_doubted(case: Case, splits: Splits, ours: Outcome) -> bool:
+    """Whether the refusal's cause is there."""
+    theirs = splits[case.split or "train"]
+    held_out = {path for split in splits if HELD_OUT.search(split) for path in splits[split]}
+    if re.search("named like held-out data|also held-out ones|held out for a word", ours.said):
+        is_in_card = case.part is not None and HELD_OUT.search(" ".join(case.cards.values()))
+        looks_held_out = any(path in held_out or HELD_OUT.search(path) for path in theirs)
+        return case.split is None and bool(looks_held_out or is_in_card)
+    if found := re.search(r"its card sets (\w+)", ours.said):
+        return any(f"{found[1]}:" in card for card in case.cards.values())
+    return False
+
+
 def judge(case: Case, splits: Splits, ours: Outcome) -> str:
     theirs = splits.get(case.split or "train", set())
     readable = {path for path in theirs if loader(path)}
     has_unreadable_part = any(path.endswith(".bz2") for path in theirs)
     if ours.trained is None:
-        # A pattern may leave out such a part, unless only held-out files would remain.
-        needs_every_part = case.part is None or all(map(HELD_OUT.search, readable))
-        assert not readable or has_unreadable_part and needs_every_part, "it is refused"
+        assert not readable or has_unreadable_part or is_rightly_doubted(case, splits, ours), (
+            "it is refused"
+        )
         return "refused"
     is_named = case.split is not None or HELD_OUT.search(case.part or "") is not None
     for path in ours.trained:
         name = path.rpartition("/")[2]
-        if HELD_OUT.search(name) and "train" not in name.lower() and not is_named:
-            assert ours.warns_of(path), f"{path} is trained on in silence"
-    if "as in earlier releases" in ours.said and not HELD_OUT.search(case.split or ""):
-        for path in ours.trained:
-            name = path.rpartition("/")[2]
-            assert not HELD_OUT.search(name) or "train" in name.lower(), f"it falls back to {path}"
-        assert not readable and not has_unreadable_part, "it falls back although the split has data"
-        # The warning says that none of them is a data file.
-        theirs = set()
+        assert not HELD_OUT.search(name) or "train" in name.lower() or is_named, (
+            f"it trains on {path}"
+        )
     if not splits:
         return "read, unlike load_dataset"
     held_out = {path for split in splits if HELD_OUT.search(split) for path in splits[split]}

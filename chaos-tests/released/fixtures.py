@@ -48,6 +48,7 @@ See "Released digests" in docs/internals/testing.md."""
 CHANGED_DEFAULTS = (
     r"alias finetune.*: (lr_scheduler\.warmup_steps = 100|sft\.fit_seq_len = true)"
     r"|python read_examples default max_length = 2048"
+    r"|elastic data prepare --validation-fraction defaults to 0\.05"
 )
 
 

@@ -43,8 +43,18 @@ pub fn has_keyword(path: &Path) -> bool {
     is_held_out(&[words(&path.file_name().unwrap_or_default().to_string_lossy())])
 }
 
+/// The largest held-out file, if those that only a word in a longer name holds out have most of the
+/// bytes. `files` has the path and the size of each, and whether it is held out.
+pub fn doubtful<'a>(files: &[(&'a Path, u64, bool)]) -> Option<&'a Path> {
+    let doubted =
+        files.iter().filter(|(path, _, is_held_out)| *is_held_out && !is_only_keyword(path));
+    let bytes = doubted.clone().map(|file| file.1).sum::<u64>();
+    let (largest, ..) = doubted.max_by_key(|file| file.1)?;
+    (2 * bytes > files.iter().map(|file| file.1).sum()).then_some(largest)
+}
+
 /// Whether a file or its folder is named by a keyword and nothing else, apart from numbers.
-pub fn is_only_keyword(path: &Path) -> bool {
+fn is_only_keyword(path: &Path) -> bool {
     path.iter().rev().take(2).any(|name| {
         let name = name.to_string_lossy();
         is_held_out_folder(&name.split('.').next().unwrap_or_default().replace("-of-", "-"))

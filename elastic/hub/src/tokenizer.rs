@@ -208,6 +208,13 @@ impl Tokenizer {
         Ok(encoding.get_ids().iter().copied().zip(ranges).collect())
     }
 
+    /// Whether it has special tokens, of which one might end a document.
+    #[must_use]
+    pub fn has_special_tokens(&self) -> bool {
+        let added = self.file().map(|file| file.inner.get_added_tokens_decoder());
+        added.is_some_and(|added| added.values().any(|token| token.special))
+    }
+
     /// The first special token in a text, or else its first added token that is not whitespace.
     #[doc(hidden)]
     #[must_use]

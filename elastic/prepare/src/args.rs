@@ -15,9 +15,10 @@ pub struct PrepareArgs {
     /// Folder or bucket URL for the dataset.
     #[arg(long, value_name = "DIR")]
     pub out: PathBuf,
-    /// Fraction of each input that is held out for validation, from 0 to below 1.
-    #[arg(long, value_name = "SHARE", default_value_t = 0.05, value_parser = share)]
-    pub validation_fraction: f64,
+    /// Fraction of each input that is held out for validation, from 0 to below 1. By default 0.05,
+    /// or less if that would exceed 100 MB.
+    #[arg(long, value_name = "SHARE", value_parser = share)]
+    pub validation_fraction: Option<f64>,
     /// A tokenizer.json, a folder with one, a model on the Hugging Face Hub, or byte: one token
     /// per byte, which is the default.
     #[arg(long, value_name = "FILE")]

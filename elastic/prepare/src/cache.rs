@@ -18,7 +18,7 @@ use super::{
     summary,
 };
 
-/// The default of `elastic data prepare`. It also applies without `validation.enable`, so that
+/// The default part that is held out. It also applies without `validation.enable`, so that
 /// this key does not change the training data.
 const VALIDATION_FRACTION: f64 = 0.05;
 /// From reader 8 on, the most bytes of the files that are held out: about 25 million tokens of text.
@@ -58,13 +58,14 @@ pub fn prepared(
             reader,
         ),
         shard_tokens: SHARD_TOKENS,
+        reader,
     };
     let stamp = |inputs: &[Input]| recipe(inputs).stamps(inputs).remove(inputs.len());
     // Readers 2 to 7 read text alike, so they share a folder.
     let reader = if reader > Reader::Seventh { reader } else { reader.min(Reader::Second) };
     get_or_build(path, config, reader, stamp, |listing, staging, out| {
         let recipe = recipe(&listing.inputs);
-        listing.check_held_out(reader)?;
+        listing.check_splits(reader)?;
         note(&format!("tokenizing {}", path.display()));
         listing.report();
         let dataset = build(&recipe, &listing.inputs, staging).map_err(|error| match error {

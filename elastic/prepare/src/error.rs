@@ -30,6 +30,11 @@ pub enum Error {
     Setup(anyhow::Error),
     #[error("text needs --tokenizer: --vocab-size is for files that hold tokens")]
     NoTokenizer,
+    #[error(
+        "the tokenizer has special tokens, but none is known to end a document, so the documents \
+         would run into each other: set eos_token in a tokenizer_config.json beside it"
+    )]
+    NoSeparator,
     #[error("the inputs hold no tokens to train on")]
     NoTokens,
     #[error("--vocab-size {0}: it must be from 1 to 2^32")]

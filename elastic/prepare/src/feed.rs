@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{
-    Error, Recipe,
+    Error, Reader, Recipe,
     content::Content,
     format::{self, Format},
     records::{self, Table},
@@ -67,6 +67,7 @@ impl<'a> Feed<'a> {
         match format::detect(content, format, &self.recipe.text_key)? {
             (Format::Text, content) => {
                 counts.texts += 1;
+                self.check_separator(counts)?;
                 text::add(content, &mut self)?;
             }
             (Format::Records(table), content) => self.read_records(table, content, counts)?,
@@ -90,6 +91,18 @@ impl<'a> Feed<'a> {
         (self.submit)(std::mem::take(&mut self.batch))
     }
 
+    /// Refuses the second document if the tokenizer came without the file that names its last token.
+    fn check_separator(&self, counts: &Counts) -> Result<(), Error> {
+        let is_second =
+            counts.documents + counts.texts == 2 && self.recipe.reader > Reader::Seventh;
+        match self.recipe.tokenizer.as_ref().filter(|_| is_second) {
+            Some(it) if it.bos().or(it.eos()).is_none() && it.has_special_tokens() => {
+                Err(Error::NoSeparator)
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Evenly spaced documents go to validation: those at which [`Self::held_out`] rises by one.
     fn read_records(
         &mut self,
@@ -99,9 +112,12 @@ impl<'a> Feed<'a> {
     ) -> Result<(), Error> {
         let (path, recipe) = (content.path, self.recipe);
         let key = recipe.text_key.as_str();
-        records::read(table, content, &[key], &mut |place, values, _| match &values[0] {
+        records::read(table, content, &[key], recipe.reader, &mut |place, values, _| match &values
+            [0]
+        {
             Value::String(text) if !text.is_empty() => {
                 counts.documents += 1;
+                self.check_separator(counts)?;
                 let is_held_out =
                     self.held_out(counts.documents - 1) < self.held_out(counts.documents);
                 let split = if is_held_out { Split::Validation } else { Split::Train };

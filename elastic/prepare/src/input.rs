@@ -63,8 +63,13 @@ pub(super) fn list(arguments: &[PathBuf], out: &Path, reader: Reader) -> Result<
             }
         }
         if reader != Reader::Legacy {
-            assign_splits(&mut listing.inputs[first..]);
+            assign_splits(Vec::from_iter(&mut listing.inputs[first..]), |path| path);
         }
+    }
+    // The shell may have expanded a pattern. The folders of separate arguments say nothing.
+    if arguments.len() > 1 {
+        let unassigned = listing.inputs.iter_mut().filter(|input| input.split.is_none());
+        assign_splits(unassigned.collect(), |path| path.file_name().map_or(path, Path::new));
     }
     let is_misnamed = |input: &&Input| input.split.is_none() && splits::has_keyword(&input.path);
     listing.evaluation = listing.inputs.iter().find(is_misnamed).map(|input| input.path.clone());
@@ -76,10 +81,11 @@ pub(super) fn list(arguments: &[PathBuf], out: &Path, reader: Reader) -> Result<
     Ok(listing)
 }
 
-fn assign_splits(inputs: &mut [Input]) {
-    let held_out = splits::held_out(&Vec::from_iter(inputs.iter().map(|input| &*input.path)));
+/// Holds files out by the `judged` part of their paths, unless that would leave none.
+fn assign_splits(inputs: Vec<&mut Input>, judged: fn(&Path) -> &Path) {
+    let held_out = splits::held_out(&Vec::from_iter(inputs.iter().map(|it| judged(&it.path))));
     if held_out.contains(&true) && held_out.contains(&false) {
-        for (input, is_held_out) in inputs.iter_mut().zip(held_out) {
+        for (input, is_held_out) in inputs.into_iter().zip(held_out) {
             let split = if is_held_out { Split::Validation } else { Split::Train };
             input.stamp += split.file();
             input.split = Some(split);
@@ -122,13 +128,6 @@ impl Listing {
                 first.display()
             ));
         }
-        if let Some(card) = self.ignored.iter().find(|path| declares_splits(path)) {
-            notes.push(format!(
-                "the configurations and splits in {} are ignored in a local folder: to read only \
-                 one split, give its files",
-                card.display()
-            ));
-        }
         let held_out = || self.inputs.iter().filter(|input| input.split == Some(Split::Validation));
         if let Some(first) = held_out().next() {
             notes.push(format!(
@@ -146,21 +145,35 @@ impl Listing {
         notes
     }
 
-    /// Refuses to hold out most of the data for a word like `test` in `unit_test_generation.json`.
-    pub(super) fn check_held_out(&self, reader: Reader) -> Result<(), Error> {
-        let is_held_out = |input: &&Input| input.split == Some(Split::Validation);
-        let is_doubted = |input: &&Input| !splits::is_only_keyword(&input.path);
-        let doubted = self.inputs.iter().filter(is_held_out).filter(is_doubted);
-        let [bytes, all] = [doubted.clone().collect(), Vec::from_iter(&self.inputs)]
-            .map(|inputs: Vec<_>| inputs.iter().filter_map(|input| input.bytes).sum::<u64>());
-        match doubted.max_by_key(|input| input.bytes) {
-            Some(largest) if reader > Reader::Seventh && 2 * bytes > all => Err(Error::input(
-                &largest.path,
+    /// Refuses files whose names would put them into another split than the user means.
+    pub(super) fn check_splits(&self, reader: Reader) -> Result<(), Error> {
+        if reader <= Reader::Seventh {
+            return Ok(());
+        }
+        let is_held_out = |input: &Input| input.split == Some(Split::Validation);
+        let files =
+            self.inputs.iter().map(|it| (&*it.path, it.bytes.unwrap_or(0), is_held_out(it)));
+        if let Some(largest) = splits::doubtful(&Vec::from_iter(files)) {
+            return Err(Error::input(
+                largest,
                 "is held out for a word in its path, so most of the data would not be trained on: \
                  rename it, or to hold it out, move it into a folder named validation",
-            )),
-            _ => Ok(()),
+            ));
         }
+        // A dataset that was downloaded from the hub.
+        for card in self.ignored.iter().filter(|path| path.ends_with("README.md")) {
+            let (Some(folder), Ok(text)) = (card.parent(), fs::read(card)) else { continue };
+            let trained = self.inputs.iter().filter(|input| !is_held_out(input));
+            let names = trained.filter_map(|input| input.path.strip_prefix(folder).ok()?.to_str());
+            if !hub::datasets::are_one_split(&Vec::from_iter(names), &text) {
+                return Err(Error::input(
+                    card,
+                    "divides the files beside it into configurations or splits, which would be \
+                     trained on together: name the files to train on with a pattern or a subfolder",
+                ));
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn report(&self) {
@@ -215,13 +228,6 @@ impl Listing {
 pub(super) fn is_dataset(names: &[String]) -> bool {
     let mut files = Split::ALL.into_iter().flat_map(|it| [it.file().into(), it.shard_file(0)]);
     files.any(|file| names.contains(&file))
-}
-
-/// Whether a local file is the card of a dataset from the hub, and has `configs`.
-fn declares_splits(path: &Path) -> bool {
-    path.ends_with("README.md")
-        && fs::read_to_string(path)
-            .is_ok_and(|text| text.lines().any(|line| line.starts_with("configs:")))
 }
 
 fn is_index(path: &Path) -> bool {

@@ -73,10 +73,12 @@ struct Recipe {
     text_key: String,
     validation_fraction: f64,
     shard_tokens: u64,
+    /// Not in the stamps, because the name of a cached dataset has it.
+    reader: Reader,
 }
 
 impl Recipe {
-    fn of(args: &PrepareArgs) -> Result<Self, Error> {
+    fn of(args: &PrepareArgs, inputs: &[Input]) -> Result<Self, Error> {
         let tokenizer = match (&args.tokenizer, args.vocab_size) {
             (Some(name), _) => Some(open_tokenizer(name)?),
             (None, Some(_)) => None,
@@ -87,12 +89,15 @@ impl Recipe {
             Ok(text) => text.parse().ok().filter(|n| *n > 0).ok_or(Error::ShardTokens(text))?,
             Err(_) => SHARD_TOKENS,
         };
+        let bytes = inputs.iter().filter_map(|input| input.bytes).sum();
+        let usual = cache::held_out_fraction(bytes, Reader::Current);
         Ok(Self {
             tokenizer,
             vocab_size: vocab_size.unwrap_or_default(),
             text_key: args.text_key.clone(),
-            validation_fraction: args.validation_fraction,
+            validation_fraction: args.validation_fraction.unwrap_or(usual),
             shard_tokens,
+            reader: Reader::Current,
         })
     }
 
@@ -106,7 +111,7 @@ impl Recipe {
 
     /// Entry n identifies this recipe and the first n inputs.
     fn stamps(&self, inputs: &[Input]) -> Vec<String> {
-        let Self { tokenizer: _, vocab_size, text_key, validation_fraction, shard_tokens } = self;
+        let Self { vocab_size, text_key, validation_fraction, shard_tokens, .. } = self;
         let settings = (vocab_size, text_key, validation_fraction, shard_tokens);
         let own = serde_json::json!([RECIPE_VERSION, self.description(), settings]).to_string();
         let mut hash = Sha256::new();
@@ -141,8 +146,8 @@ fn write(args: &PrepareArgs) -> Result<Dataset, Error> {
     };
     let texts = args.texts.iter().map(local).collect::<Result<Vec<_>, _>>()?;
     let listing = input::list(&texts, &args.out, Reader::Current)?;
-    let recipe = Recipe::of(args)?;
-    listing.check_held_out(Reader::Current)?;
+    let recipe = Recipe::of(args, &listing.inputs)?;
+    listing.check_splits(Reader::Current)?;
     listing.report();
     build(&recipe, &listing.inputs, Staging::lock(&args.out)?)
 }

@@ -136,5 +136,10 @@ pub(crate) fn local_path(data: &str, config: &Config) -> Result<PathBuf, Error> 
     if !hub::datasets::is_path(path) {
         return Ok(path.to_owned());
     }
-    hub::datasets::fetch(path, &cache_folder(config), &mut Vec::new()).map_err(Error::Setup)
+    let cache = cache_folder(config);
+    let fetched = match Reader::chosen(config) {
+        Some(reader) if reader <= Reader::Seventh => hub::datasets::fetch_again(path, &cache),
+        _ => hub::datasets::fetch(path, &cache, &mut Vec::new()),
+    };
+    fetched.map_err(Error::Setup)
 }

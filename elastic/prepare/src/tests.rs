@@ -26,7 +26,7 @@ fn case(texts: &[(&str, &[u8])], share: f64) -> Case {
     let args = PrepareArgs {
         texts,
         out,
-        validation_fraction: share,
+        validation_fraction: Some(share),
         tokenizer: None,
         text_key: "text".into(),
         vocab_size: None,
@@ -308,7 +308,7 @@ fn an_interrupted_preparation_resumes_to_the_same_shards() {
     let broken = lines.replace("899\"", "899 ");
     let case = case(&[("a", lines.as_bytes()), ("b", lines.as_bytes())], 0.3);
     let (out, texts) = (&case.args.out, &case.args.texts);
-    let recipe = Recipe { shard_tokens: 50_000, ..Recipe::of(&case.args).expect("a recipe") };
+    let recipe = Recipe { shard_tokens: 50_000, ..Recipe::of(&case.args, &[]).expect("a recipe") };
     let run = |inputs: &[Input]| build(&recipe, inputs, Staging::lock(out)?);
     let list = || input::list(texts, out, Reader::Current).expect("files").inputs;
     let put = |index: usize, text: &str| fs::write(&texts[index], text).expect("writable");
@@ -370,6 +370,45 @@ fn held_out_files_of_a_folder_go_to_validation_whole() {
         [TRAIN_FILE, VALIDATION_FILE].map(payload),
         [&b"one two three four\n"[..], b"three\nfour"]
     );
+    // The same, if the shell has named each file.
+    check(&files, 0.5, b"one two three four\n", b"three\nfour");
+}
+
+#[test]
+fn a_corpus_loses_no_text_and_gains_none() {
+    check(&[("a.csv", b"id, text\n1, \"a, b\"\n")], 0.0, b"a, b\n", b"");
+    check(&[("a.jsonl", b"{\"text\": \"a\"}\n{\"id\": \"b c\"}")], 0.0, b"a\n", b"");
+    let other_key = b"{\"text\": \"a\"}\n{\"body\": \"one two three four five six seven eight\"}";
+    check_refused(&[("a.jsonl", other_key)], "line 2 of");
+}
+
+#[test]
+fn a_tokenizer_without_its_configuration_is_refused_for_several_documents() {
+    let mut case = case(&[("a.jsonl", b"{\"text\": \"a\"}\n{\"text\": \"a\"}")], 0.0);
+    let tokenizer = r#"{"model": {"type": "WordLevel", "unk_token": "a", "vocab": {"a": 0}},
+        "added_tokens": [{"id": 1, "content": "<end>", "special": true, "single_word": false,
+        "lstrip": false, "rstrip": false, "normalized": false}]}"#;
+    let folder = case.folder.path();
+    fs::write(folder.join("tokenizer.json"), tokenizer).expect("a file");
+    case.args.tokenizer = Some(folder.join("tokenizer.json"));
+    assert!(matches!(write(&case.args), Err(Error::NoSeparator)));
+    fs::write(folder.join("tokenizer_config.json"), r#"{"eos_token": "<end>"}"#).expect("a file");
+    assert_eq!(write(&case.args).expect("good texts").train_tokens, 4);
+}
+
+#[test]
+fn a_downloaded_dataset_is_refused_if_it_would_mix_configurations_or_splits() {
+    let both = "- {config_name: x, data_files: a.txt}\n- {config_name: y, data_files: b.txt}";
+    let splits =
+        "- {config_name: x, data_files: [{split: train, path: a.txt}, {split: test, path: b.txt}]}";
+    let one = "- {config_name: x, data_files: c.txt}\n- {config_name: y, data_files: '*.txt'}";
+    for (configs, is_read) in [(both, false), (splits, false), (one, true)] {
+        let card = format!("---\nconfigs:\n{configs}\n---\n");
+        let mut case =
+            case(&[("README.md", card.as_bytes()), ("a.txt", b"a"), ("b.txt", b"b")], 0.0);
+        case.args.texts = vec![case.folder.path().to_owned()];
+        assert_eq!(write(&case.args).is_ok(), is_read, "{configs}");
+    }
 }
 
 #[test]

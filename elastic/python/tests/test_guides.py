@@ -153,17 +153,13 @@ def test_a_batch_of_examples_makes_the_updates_of_litgpt() -> None:
     line = (
         "finetune model --data data.jsonl --data.val_split_fraction 0 --train.epochs 1 "
         "--train.global_batch_size 64 --train.micro_batch_size 4 --train.max_seq_length 2048 "
-        "--sft.packing"
+        "--sft.examples_per_step 64"
     )
-    warning = re.search(
-        r"only 1 update.* make 7: .* add (--\S+ 64)", elastic(f"{line} --print-config")
-    )
-    assert warning
-    first = elastic(f"{line} {warning[1]} --train.max_steps 3 --lr_scheduler.total_steps 7")
+    first = elastic(f"{line} --train.max_steps 3 --lr_scheduler.total_steps 7")
     assert "warning" not in first
     # The batch was sized for one device, and a restart on two keeps it.
-    resumed = elastic(f"{line} {warning[1]} --devices 2 --lr_scheduler.total_steps 7")
-    assert result(resumed) == result(elastic(f"{line} {warning[1]} --out_dir quiet"))
+    resumed = elastic(f"{line} --devices 2 --lr_scheduler.total_steps 7")
+    assert result(resumed) == result(elastic(f"{line} --out_dir quiet"))
     assert result(resumed)[0] == 7 and "from step 3" in resumed
 
 
@@ -178,9 +174,11 @@ def test_packing_does_not_select_the_long_factors_of_longrope() -> None:
 
     with Path("data.jsonl").open("a") as records:
         print(json.dumps({"text": "long " * 100}), file=records)
+    because = "long factors because of 1 example of more than 64 tokens"
+    assert because in elastic(line, 2)
     # The second run finds the examples in the cache.
     for _ in range(2):
-        assert "long factors because of 1 example of more than 64 tokens" in elastic(line)
+        assert because in elastic(f"{line} --training.seq_len 4096")
 
 
 def test_a_job_says_once_what_its_cached_examples_lack() -> None:

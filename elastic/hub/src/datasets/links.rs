@@ -120,7 +120,7 @@ impl Links {
         files: &[String],
     ) -> io::Result<()> {
         fs::create_dir_all(folder)?;
-        let Selection { trained, held_out, warnings, .. } = selection;
+        let Selection { trained, held_out, warnings, doubts, .. } = selection;
         let mut list = Vec::new();
         // The `prepare` crate infers the split from the link's name.
         for (split, paths) in [("train", trained), ("validation", held_out)] {
@@ -148,7 +148,9 @@ impl Links {
                 self.folder().join(LIST).display()
             ));
         }
-        report.extend(warnings.iter().map(|warning| format!("warning: {name}: {warning}")));
+        report.extend(
+            warnings.iter().chain(doubts).map(|warning| format!("warning: {name}: {warning}")),
+        );
         fs::write(folder.join(REPORT_FILE), report.join("\n"))
     }
 

@@ -12,9 +12,10 @@ mod select;
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, bail};
 use common::{console, error::describe, print::grouped};
 
+pub use self::select::are_one_split;
 use self::{
     links::Links,
     select::{Selection, select},
@@ -104,8 +105,23 @@ fn is_local(path: &str) -> bool {
 }
 
 /// Downloads the files that `path` names, and returns their folder in `cache`. `pins` is the job's
-/// record of `NAME@REVISION=COMMIT` and of rule versions. An unpinned dataset is added to it.
+/// record of `NAME@REVISION=COMMIT` and of rule versions. An unpinned dataset is added to it, and
+/// refused if its files are in doubt.
 pub fn fetch(path: &Path, cache: &Path, pins: &mut Vec<String>) -> Result<PathBuf> {
+    fetch_for(path, cache, pins, /* is_stored */ false)
+}
+
+/// [`fetch`] for a script that has begun on the dataset. It has no pins.
+pub fn fetch_again(path: &Path, cache: &Path) -> Result<PathBuf> {
+    fetch_for(path, cache, &mut Vec::new(), /* is_stored */ true)
+}
+
+fn fetch_for(
+    path: &Path,
+    cache: &Path,
+    pins: &mut Vec<String>,
+    is_stored: bool,
+) -> Result<PathBuf> {
     let text = path.to_string_lossy();
     let wanted = text.strip_prefix(PREFIX).and_then(Wanted::parse).with_context(|| {
         format!(
@@ -120,10 +136,10 @@ pub fn fetch(path: &Path, cache: &Path, pins: &mut Vec<String>) -> Result<PathBu
             let links = Links::new(cache, &text, *rules, commit);
             match links.is_complete() {
                 true => Ok(links),
-                false => download(&wanted, commit, *rules, cache, &text),
+                false => download(&wanted, commit, *rules, cache, &text, /* is_stored */ true),
             }
         }
-        None => newest(&wanted, cache, &text),
+        None => newest(&wanted, cache, &text, is_stored),
     };
     let links = links.map_err(|error| match error.downcast::<Failure>() {
         Ok(failure) => anyhow!("the dataset {text}: {}", failure.reported()),
@@ -148,23 +164,27 @@ fn pinned(pins: &[String], key: &str) -> Option<(String, Rules)> {
 }
 
 /// The files for a new job: from the hub, or else those that were fetched last.
-fn newest(wanted: &Wanted, cache: &Path, path: &str) -> Result<Links> {
+fn newest(wanted: &Wanted, cache: &Path, path: &str, is_stored: bool) -> Result<Links> {
     let cached = match Links::latest(cache, path, Rules::Current) {
         Some(links) if download::prefers_cached_datasets() => return Ok(links),
         cached => cached,
     };
-    let error = match download(wanted, wanted.revision, Rules::Current, cache, path) {
+    let error = match download(wanted, wanted.revision, Rules::Current, cache, path, is_stored) {
         Ok(links) => return Ok(links),
         Err(error) => error,
     };
-    let is_refused = !error.is::<Failure>();
+    if !is_stored && !error.is::<Failure>() {
+        return Err(error);
+    }
     if let Some(links) = cached {
         console::err(&format!("elastic: note: using the cached {path}: {}", describe(error)));
         return Ok(links);
     }
     // Fall back to an earlier release's files only if the hub or the cache has failed.
-    let earlier = if is_refused { None } else { Links::latest(cache, path, Rules::First) };
-    let Some(links) = earlier else { return Err(error) };
+    let earlier = Links::latest(cache, path, Rules::First);
+    let Some(links) = earlier.filter(|_| is_stored && error.is::<Failure>()) else {
+        return Err(error);
+    };
     console::err(&format!(
         "elastic: warning: using the files of {path} that an earlier version cached, which may \
          differ from those of load_dataset: {}",
@@ -180,17 +200,37 @@ fn download(
     rules: Rules,
     cache: &Path,
     path: &str,
+    is_stored: bool,
 ) -> Result<Links> {
     download::dataset(wanted.name, revision, |dataset| {
         let (files, selection) = match rules {
             Rules::Current => current_selection(wanted, dataset)?,
             Rules::First => (dataset.siblings(), first_selection(wanted, dataset)?),
         };
+        if !is_stored && let Some(doubt) = selection.doubts.first() {
+            bail!("{doubt}");
+        }
         let links = Links::new(cache, path, rules, dataset.commit());
         let snapshot = dataset.download(&[&selection.trained[..], &selection.held_out].concat())?;
+        if !is_stored {
+            check_held_out(&selection, &snapshot)?;
+        }
         links.create(wanted.name, &snapshot, &selection, &files).map_err(Failure::from)?;
         Ok(links)
     })
+}
+
+/// Refuses to hold out most of the data for a word like `test` in `unit_test_generation.json`.
+fn check_held_out(Selection { trained, held_out, .. }: &Selection, snapshot: &Path) -> Result<()> {
+    let bytes = |path| snapshot.join(path).metadata().map_or(0, |file| file.len());
+    let files = trained.iter().map(|it| (it, false)).chain(held_out.iter().map(|it| (it, true)));
+    let files = files.map(|(path, is_held_out)| (Path::new(path), bytes(path), is_held_out));
+    let Some(largest) = crate::splits::doubtful(&Vec::from_iter(files)) else { return Ok(()) };
+    bail!(
+        "{} is held out for a word in its path, so most of the data would not be trained on: to \
+         train on all files, append #/train, or else name some in /FILES",
+        listed(&[largest.to_string_lossy()])
+    )
 }
 
 /// All files of a dataset, and what [`Rules::Current`] select.
@@ -199,7 +239,8 @@ fn current_selection(wanted: &Wanted, dataset: &Dataset) -> Result<(Vec<String>,
     let readme = read_listed(dataset, &files, card::README)?;
     let standalone = read_listed(dataset, &files, card::STANDALONE)?;
     let mut selection = select(wanted, &files, &readme, &standalone)?;
-    selection.warnings.extend(warning);
+    let advice = "download its files, and give their folder";
+    selection.doubts.extend(warning.map(|partial| format!("{partial}: {advice}")));
     Ok((files, selection))
 }
 

@@ -1,7 +1,7 @@
 //! Selects the files of a Hugging Face dataset as `load_dataset` does, with a warning for each
 //! difference: files of another format are left out, and test files that the user did not name are
-//! held out (used only for validation). If the selection fails, the [`first_rules`] of earlier
-//! releases apply, unless they might train on held-out data.
+//! held out (used only for validation). Where the result may be wrong, the selection has a doubt,
+//! and only a stored job takes it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,12 +19,16 @@ use super::{
 };
 use crate::splits;
 
+const NAME_THEM: &str = "to train on them, name them in /FILES";
+
 /// The sorted files that a path stands for.
 #[derive(Debug, Default)]
 pub(super) struct Selection {
     pub(super) trained: Vec<String>,
     pub(super) held_out: Vec<String>,
     pub(super) warnings: Vec<String>,
+    /// Why these may not be the records that the user means.
+    pub(super) doubts: Vec<String>,
     /// Wanted files that have an unsupported compression and no readable copy.
     pub(super) lost: Vec<String>,
 }
@@ -49,17 +53,19 @@ pub(super) fn select(
     };
     let Err(error) = added else {
         // Do not train on a part of a split as if it were the whole.
-        if wanted.files.is_none() && !selection.lost.is_empty() {
-            bail!(
+        if !selection.lost.is_empty() {
+            let doubt = format!(
                 "a part of the split has a compression that cannot be read, {}: download and \
                  unpack the files, or train without that part by naming the others in /FILES",
                 listed(&selection.lost)
             );
+            ensure!(wanted.files.is_some(), doubt);
+            selection.doubts.push(doubt);
         }
         return Ok(selection);
     };
 
-    // Fall back to the first rules, so that a command that was correct in a release still works.
+    // Fall back to the first rules, by which a stored job may have begun.
     let has_configuration = wanted.files.is_some() || parsed.is_err() || card.has(wanted.config);
     if !selection.lost.is_empty() || !has_configuration {
         return Err(error);
@@ -81,9 +87,24 @@ pub(super) fn select(
     if may_be_held_out && !wanted.split.is_some_and(is_named_held_out) {
         return Err(error);
     }
-    let warning =
-        format!("{}; as in earlier releases, it is read as {}", describe(error), listed(&earlier));
-    Ok(Selection { trained: earlier, warnings: vec![warning], ..Selection::default() })
+    Ok(Selection { trained: earlier, doubts: vec![describe(error)], ..Selection::default() })
+}
+
+/// Whether the card puts all `files` into one split of one configuration, which is not held out.
+pub fn are_one_split(files: &[&str], readme: &[u8]) -> bool {
+    let Ok(card) = Card::parse(readme, b"") else { return true };
+    let has_all = |Configuration { folder, files: declared, .. }| {
+        let splits = match declared {
+            DataFiles::Unset => vec![(String::new(), vec!["**".to_owned()])],
+            DataFiles::Patterns(patterns) => vec![(String::new(), patterns)],
+            DataFiles::Splits(splits) => splits,
+        };
+        splits.iter().filter(|(name, _)| !is_named_held_out(name)).any(|(_, patterns)| {
+            BTreeSet::from_iter(resolve(files, &folder, patterns).unwrap_or_default()).len()
+                == files.len()
+        })
+    };
+    card.configurations().next().is_none() || card.configurations().any(has_all)
 }
 
 /// Whether the `configs` of a card, valid or not, have a word such as `test`.
@@ -115,7 +136,7 @@ impl Selection {
         let readable = self.readable(&matched, |_| true)?;
         let is_requested = |path: &&str| *path == pattern || names_held_out(pattern, path);
         let is_suspect = |path: &&str| looks_held_out(path) && !is_requested(path);
-        // If the pattern matches nothing but test files, they are trained on, with a warning.
+        // If the pattern matches nothing but test files, they are trained on, with a doubt.
         if readable.iter().all(is_suspect) {
             ensure!(self.lost.is_empty(), unreadable(&self.lost));
             self.trained = readable.iter().map(|path| (*path).to_owned()).collect();
@@ -125,9 +146,9 @@ impl Selection {
             if held_out.len() == readable.len() {
                 held_out.retain(|path| !is_requested(path));
             }
-            self.divide(&readable, &held_out, "to train on them, name them in /FILES");
+            self.divide(&readable, &held_out, NAME_THEM);
         }
-        self.warn_of_held_out_names(|path| is_suspect(&path));
+        self.doubt_held_out_names(|path| is_suspect(&path), NAME_THEM);
         Ok(())
     }
 
@@ -138,7 +159,10 @@ impl Selection {
         self.warnings.extend(card.warning.clone());
         if !ignored.is_empty() {
             let keys = ignored.join(", ");
-            self.warnings.push(format!("its card sets {keys}, which only load_dataset applies"));
+            self.doubts.push(format!(
+                "its card sets {keys}, which only load_dataset applies: to read its files as they \
+                 are, name them in /FILES"
+            ));
         }
         let name = wanted.split.unwrap_or("train");
         let is_by_name = matches!(declared, DataFiles::Unset);
@@ -193,21 +217,24 @@ impl Selection {
         let advice = format!("to train on them, as load_dataset would, append #{config}/train");
         self.divide(&readable, &held_out, &advice);
         if wanted.split.is_none() {
-            self.warn_of_held_out_names(|path| {
-                looks_held_out(path.strip_prefix(&folder).unwrap_or(path))
-            });
+            let is_suspect =
+                |path: &str| looks_held_out(path.strip_prefix(&folder).unwrap_or(path));
+            self.doubt_held_out_names(is_suspect, &advice);
         }
         Ok(())
     }
 
-    /// The paths among `patterns` that have no wildcard. Warns of those that do not exist.
+    /// The paths among `patterns` that have no wildcard. Doubts a card with some that do not exist.
     fn named_files(&mut self, patterns: &[String], folder: &str, files: &[&str]) -> Vec<String> {
         let literal = patterns.iter().filter(|pattern| !pattern.contains(WILDCARDS));
         let paths = literal.map(|path| format!("{folder}{}", path.trim_start_matches("./")));
         let files = BTreeSet::from_iter(files.iter().copied());
         let (named, missing): (Vec<_>, Vec<_>) = paths.partition(|path| files.contains(&**path));
         if !missing.is_empty() {
-            self.warnings.push(format!("its card names missing files: {}", listed(&missing)));
+            self.doubts.push(format!(
+                "its card names missing files: {}; to train on the others, name them in /FILES",
+                listed(&missing)
+            ));
         }
         named
     }
@@ -282,7 +309,8 @@ impl Selection {
         if self.trained.is_empty() {
             self.trained = std::mem::take(&mut self.held_out);
             let files = listed(&self.trained);
-            self.warnings.push(format!("its training files are also held-out ones: {files}"));
+            self.doubts
+                .push(format!("its training files are also held-out ones: {files}; {advice}"));
         } else if !self.held_out.is_empty() {
             let files = listed(&self.held_out);
             self.warnings
@@ -290,11 +318,12 @@ impl Selection {
         }
     }
 
-    fn warn_of_held_out_names(&mut self, is_suspect: impl Fn(&str) -> bool) {
+    fn doubt_held_out_names(&mut self, is_suspect: impl Fn(&str) -> bool, advice: &str) {
         let files = Vec::from_iter(self.trained.iter().filter(|path| is_suspect(path)));
         if !files.is_empty() {
             let files = listed(&files);
-            self.warnings.push(format!("training files are named like held-out data: {files}"));
+            self.doubts
+                .push(format!("training files are named like held-out data: {files}; {advice}"));
         }
     }
 }
@@ -437,7 +466,8 @@ mod tests {
         let files = Vec::from_iter(files.split(' ').map(String::from));
         let selection = select(&Wanted::parse(&path).unwrap(), &files, card.as_bytes(), b"")?;
         let text = format!("{}|{}", selection.trained.join(" "), selection.held_out.join(" "));
-        Ok((text, selection.warnings))
+        let doubts = selection.doubts.iter().map(|doubt| format!("doubt: {doubt}"));
+        Ok((text, selection.warnings.iter().cloned().chain(doubts).collect()))
     }
 
     #[test]
@@ -474,26 +504,37 @@ mod tests {
     }
 
     #[test]
-    fn other_differences_from_load_dataset_get_a_warning() {
+    fn other_differences_from_load_dataset_get_a_warning_or_a_doubt() {
         for (part, files, card, expected, warning) in [
             ("", "data.jsonl eval.py", "", "data.jsonl|", "taken by their names: data.jsonl"),
             ("", "train_train.csv", "", "train_train.csv|", "repeats files"),
             ("", "a.csv a.parquet", "", "a.parquet|", "left out: a.csv"),
-            ("#b", "b/1.csv", CARD, "b/1.csv|", "its card sets sep"),
-            ("#a/test", "a/2.csv", CARD, "a/2.csv|", "missing files: b/2.csv"),
+            ("#b", "b/1.csv", CARD, "b/1.csv|", "doubt: its card sets sep"),
+            (
+                "#a/test",
+                "a/2.csv",
+                CARD,
+                "a/2.csv|",
+                "doubt: its card names missing files: b/2.csv",
+            ),
             ("", "a_train.csv train/b.md", "", "a_train.csv|", "only train/b.md"),
             ("", "a.csv.bz2 a.csv.gz", "", "a.csv.gz|", "compression of a.csv.bz2"),
             ("", "a.csv holdout.csv.zip", "", "a.csv|", "compression of holdout.csv.zip"),
             ("", "data/a.csv raw/a.csv.zip", "", "data/a.csv|", "compression of raw/a.csv.zip"),
             ("", "a.parquet b.csv.bz2", "", "a.parquet|", "left out: b.csv.bz2"),
-            ("/a", "a/1.csv a/2.csv.zip", "", "a/1.csv|", "compression of a/2.csv.zip"),
-            ("/a", "a/test.csv a/val.csv", "", "a/test.csv a/val.csv|", "like held-out data"),
-            ("/a", "a/test/0.csv", "", "a/test/0.csv|", "like held-out data"),
+            ("/a", "a/test.csv a/val.csv", "", "a/test.csv a/val.csv|", "doubt: training files"),
+            ("/a", "a/test/0.csv", "", "a/test/0.csv|", "doubt: training files"),
         ] {
             let (files, warnings) = selected(part, files, card).unwrap();
             assert_eq!(files, expected);
             assert!(matches!(&warnings[..], [only] if only.contains(warning)), "{warnings:?}");
         }
+    }
+
+    #[test]
+    fn a_pattern_with_an_unreadable_part_gets_a_doubt() {
+        let (files, said) = selected("/a", "a/1.csv a/2.csv.zip", "").unwrap();
+        assert!(files == "a/1.csv|" && said[1].starts_with("doubt: a part"), "{files}: {said:?}");
     }
 
     #[test]
@@ -519,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_first_rules_read_gets_a_warning_instead_of_a_refusal() {
+    fn what_the_first_rules_read_gets_a_doubt_instead_of_an_error() {
         let remote = card("data_files: [a.csv, 'https://host/*.csv']");
         // The first rules miss a card after a blank line.
         let only_test = format!("\n{}", card("data_files: [{split: test, path: a.csv}]"));

@@ -41,6 +41,7 @@ use datasets::{
     Split,
     examples::{MASKED, STARTS},
     manifest::Manifest,
+    mixture,
 };
 use hub::tokenizer::{Tokenizer, verbatim};
 use job::tokens::{Dataset, Source, digest};
@@ -58,7 +59,7 @@ use self::{
     stops::Stops,
 };
 pub use self::{batch::Counts, show::show};
-pub(super) use self::{kind::Kind, show::escaped};
+pub(super) use self::{kind::Kind, show::escaped, unread::has_prose};
 use super::{
     Error, Reader, cache,
     content::Stored,
@@ -227,7 +228,7 @@ pub fn prepared(
             latest: None,
             seen: 0,
         };
-        listing.check_held_out(reader)?;
+        listing.check_splits(reader)?;
         let (sources, mut lines) = builder.read_all(listing)?;
         if reader > Reader::Seventh {
             if let Some(why) = builder.notes.refusal(path, max_len, &forms.columns) {
@@ -235,6 +236,16 @@ pub fn prepared(
             }
             if let Some(why) = whole_up_to.and_then(|limit| builder.notes.too_long(limit)) {
                 return Err(Error::input(path, why));
+            }
+            // The datasets of a mixture share the setting, but not their columns.
+            let is_mixture = mixture::parse(Path::new(&config.training.dataset_path))
+                .is_ok_and(|entries| entries.len() > 1);
+            if let Some(column) = builder.unseen.first().filter(|_| !is_mixture) {
+                let why = format!("has no column {column:?}: correct sft.columns, which names it");
+                return Err(Error::input(path, why));
+            }
+            if let Some(why) = whole_up_to.and(builder.long_factors_note()) {
+                return Err(Error::Setting(format!("{why}. To keep them, set it to {max_len}")));
             }
             lines.extend(builder.drop_trained_copies());
         }
@@ -359,7 +370,7 @@ impl Builder<'_> {
                 let record = legacy::Record { values, json: json.to_vec() };
                 push(place, Record::Legacy(record), json.len())
             };
-            records::read(table, content, &legacy::FIELDS, &mut sink)?;
+            records::read(table, content, &legacy::FIELDS, reader, &mut sink)?;
         } else {
             records::read_objects(table, content, &fields, reader, &mut |place, object, bytes| {
                 let Some(kind) = litgpt else { return push(place, Record::Current(object), bytes) };

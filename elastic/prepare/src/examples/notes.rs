@@ -163,7 +163,10 @@ impl Notes {
     pub(super) fn refusal(&self, path: &Path, seq_len: usize, columns: &Columns) -> Option<String> {
         let (mut reasons, mut doubted) = (String::new(), BTreeSet::new());
         for (remark, found) in &self.remarks {
-            let is_unsuited = remark.doubts_template() && !columns.is_off(TEMPLATE);
+            // Public datasets have a few records without a prompt.
+            let lacks_prompts = *remark == Remark::WithoutPrompt && 2 * found.0 > self.read;
+            let is_unsuited =
+                (remark.doubts_template() || lacks_prompts) && !columns.is_off(TEMPLATE);
             let column = remark.doubted_column().or(is_unsuited.then_some(TEMPLATE));
             let Some(column) = column else { continue };
             let warning = line(remark, found, seq_len)?;

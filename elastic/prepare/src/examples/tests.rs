@@ -251,12 +251,7 @@ fn columns_and_roles_can_have_other_names() {
     check("Input=", json!({"instruction": "q", "Input": "i", "output": "a"}), plain, "\"Input\"");
     check("answer=output", json!({}), "", "write FIELD=COLUMN");
     let record = || json!({"q": "q", "passage": "p", "a": "a"});
-    check(
-        "instruction=Q,input=pasage,output=a",
-        record(),
-        plain,
-        "\"pasage\", which no record has",
-    );
+    check("instruction=Q,input=pasage,output=a", record(), "", "has no column \"pasage\"");
     check("instruction=q,output=answr", record(), "", "it lacks the column \"answr\"");
 }
 
@@ -497,9 +492,14 @@ fn loss_mask_is_read_from_parquet_and_arrow_files() {
 }
 
 #[test]
-fn an_empty_prompt_gets_a_warning() {
-    let record = json!({"prompt": "", "output": "a"});
-    Case::new(CHAT).check(record, "<user>.<assistant>«a.»", "the prompt is empty");
+fn empty_prompts_are_refused_if_most_records_have_one() {
+    let [empty, full] = ["", "q"].map(|prompt| json!({"prompt": prompt, "output": "a"}));
+    let mut case = Case::new(CHAT);
+    assert_eq!(case.read(&[empty.clone(), full]).0.matches("«a.»").count(), 2);
+    let (examples, refusal) = case.read(std::slice::from_ref(&empty));
+    assert_eq!(examples, "");
+    case.mean_it(&refusal);
+    case.check(empty, "<user>.<assistant>«a.»", "the prompt is empty");
 }
 
 #[test]

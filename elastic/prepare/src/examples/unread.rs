@@ -74,6 +74,11 @@ fn any_text(value: &Value, test: &mut dyn FnMut(&str) -> bool) -> bool {
     contents.chain(items(value).unwrap_or_default()).any(|it| any_text(&it, test))
 }
 
+/// Whether a value has text at any depth that is too long for metadata.
+pub(crate) fn has_prose(value: &Value) -> bool {
+    any_text(value, &mut has_many_words)
+}
+
 /// Whether a field has images, audio or video. ShareGPT's `avatarUrl` is not part of the chat.
 pub(super) fn has_media(name: &str, value: &Value) -> bool {
     let mut test = |text: &str| is_among(name, MEDIA_NAMES) || is_media(text);

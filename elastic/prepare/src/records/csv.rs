@@ -18,9 +18,15 @@ const MAX_TITLE_ROWS: usize = 10;
 /// An extra last row that reveals an unclosed quote: the parser then reads it as part of a field.
 const SENTINEL: &[u8] = b"\n\0\xff";
 
-pub(super) fn read(content: Content, fields: &[&str], sink: Sink) -> Result<(), Error> {
+/// For `skips_spaces`, see [`read_objects`].
+pub(super) fn read(
+    content: Content,
+    fields: &[&str],
+    skips_spaces: bool,
+    sink: Sink,
+) -> Result<(), Error> {
     let path = content.path;
-    for_each_row(content, fields, /* skips_spaces */ false, |place, layout, row| {
+    for_each_row(content, fields, skips_spaces, |place, layout, row| {
         let value = |column: &Option<usize>| match column.and_then(|column| row.get(column)) {
             Some(cell) => std::str::from_utf8(cell).map(Value::from),
             None => Ok(Value::Null),

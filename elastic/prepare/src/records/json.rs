@@ -16,7 +16,13 @@ use super::{
 /// A file is refused if it starts with more than this many records without a requested field.
 const SCHEMA_RECORDS: usize = 1000;
 
-pub(super) fn read(content: Content, fields: &[&str], sink: Sink) -> Result<(), Error> {
+/// If `is_strict`, refuses a record that has prose, but none of the `fields`.
+pub(super) fn read(
+    content: Content,
+    fields: &[&str],
+    is_strict: bool,
+    sink: Sink,
+) -> Result<(), Error> {
     let path = content.path;
     let mut scanner = Scanner::new(BufReader::with_capacity(1 << 16, content.reader));
     let mut bytes = Vec::new();
@@ -34,6 +40,11 @@ pub(super) fn read(content: Content, fields: &[&str], sink: Sink) -> Result<(), 
                 let take = |index: Option<usize>| index.map_or(Value::Null, |it| values[it].take());
                 record = indexes.into_iter().map(take).collect();
             }
+            Err(error) if is_strict && has_prose(&bytes) => {
+                let advice =
+                    "if only some records lack it, rename their key, or give them it as null";
+                return Err(place.error(path, format!("{}; {advice}", describe(error))));
+            }
             Err(_) if has_field || names.is_empty() => {}
             Err(_) if misses.len() == SCHEMA_RECORDS => break,
             Err(error) => misses.push(place.error(path, describe(error))),
@@ -41,6 +52,11 @@ pub(super) fn read(content: Content, fields: &[&str], sink: Sink) -> Result<(), 
         sink(place, record, &bytes)?;
     }
     if has_field { Ok(()) } else { misses.into_iter().next().map_or(Ok(()), Err) }
+}
+
+fn has_prose(record: &[u8]) -> bool {
+    let record = parse_value(&String::from_utf8_lossy(record));
+    record.is_some_and(|record| crate::examples::has_prose(&record))
 }
 
 pub(super) fn read_objects(content: Content, sink: ObjectSink) -> Result<(), Error> {

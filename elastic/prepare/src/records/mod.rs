@@ -64,11 +64,12 @@ pub(super) fn read(
     table: Table,
     content: Content,
     fields: &[&str],
+    reader: Reader,
     sink: Sink,
 ) -> Result<(), Error> {
     match table {
-        Table::Json => json::read(content, fields, sink),
-        Table::Csv => csv::read(content, fields, sink),
+        Table::Json => json::read(content, fields, reader > Reader::Seventh, sink),
+        Table::Csv => csv::read(content, fields, reader > Reader::Seventh, sink),
         _ => columnar::read(table, content, fields, sink),
     }
 }
