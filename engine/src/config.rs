@@ -104,6 +104,8 @@ pub struct Options {
     pub z_loss: f64,
     /// The same for the routers' logits, averaged over the layers with experts.
     pub router_z_loss: f64,
+    /// The step at which the learning rate's schedule begins. Its end stays where it is.
+    pub schedule_start: u64,
     /// The spike filter, and the detection of explosions.
     pub spikes: Spikes,
     /// Steps in order, each with the sequences of a step from then on. They are multiples of
@@ -321,13 +323,13 @@ impl Config {
         }
     }
 
-    pub(crate) fn schedule(&self) -> Schedule {
+    pub(crate) fn schedule(&self, start: u64) -> Schedule {
         let LrScheduler { warmup_steps, total_steps, decay_ratio, decay_type, min_lr_factor } =
             self.lr_scheduler;
-        let total_steps = total_steps.unwrap_or(self.training.steps);
+        let total_steps = total_steps.unwrap_or(self.training.steps).saturating_sub(start);
         let options =
             schedule::Options { warmup_steps, total_steps, decay_ratio, decay_type, min_lr_factor };
-        Schedule::new(self.optimizer.lr, &options)
+        Schedule::new(self.optimizer.lr, &options).starting_at(start)
     }
 
     /// Checks every key.

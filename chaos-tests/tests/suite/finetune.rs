@@ -381,7 +381,7 @@ fn a_new_job_fits_its_defaults_and_a_restart_keeps_them() {
 }
 
 #[test]
-fn a_plain_fine_tune_counts_whole_examples_and_new_data_needs_a_schedule() {
+fn a_plain_fine_tune_counts_whole_examples_and_new_data_gets_a_new_schedule() {
     let user = User::with_byte_model();
     let line = "finetune model --train.epochs 1 --train.global_batch_size 2 \
                 --data.val_split_fraction 0 --data.prompt_style plain --data";
@@ -393,9 +393,10 @@ fn a_plain_fine_tune_counts_whole_examples_and_new_data_needs_a_schedule() {
     assert_eq!(user.result().0, 8);
 
     let line = format!("{line} new.json --job.reconfigure");
-    let said = user.train(2, &line);
-    let (_, advice) = said.split_once("To continue this schedule, add ").expect(&said);
-    user.train(0, &format!("{line} {}", advice.lines().next().unwrap()));
+    let said = user.train(2, &format!("{line} --lr_scheduler.start_step 0"));
+    assert!(said.contains("add --lr_scheduler.start_step 8"), "{said}");
+    let said = user.train(0, &line);
+    assert!(said.contains("new learning-rate schedule, from step 8"), "{said}");
     assert_eq!(user.result().0, 9);
 }
 

@@ -58,7 +58,7 @@ impl Resolved {
         let is_context = config.model.max_seq_len == Some(config.training.seq_len);
         let follows = match (key.section, key.name) {
             ("training", "seq_len") => config.sft.enable && (is_default || is_unset && is_context),
-            ("lr_scheduler", "warmup_steps") => is_default,
+            ("lr_scheduler", "warmup_steps" | "start_step") => is_default,
             ("validation", "freq" | "steps") => is_default && config.validation.enable,
             ("lora", "alpha") => is_default && config.checkpoint.initial_load_path.is_some(),
             ("model", "enable_weight_tying") => {

@@ -402,6 +402,9 @@ schema! {
         /// Length of the schedule; training.steps if unset. If set, training.steps can be raised
         /// only up to it.
         total_steps: Option<u64> = None, Integers(1, MAX), Identity;
+        /// The step at which the warmup begins. If unset, 0, or the step at which a finished
+        /// fine-tune got new data.
+        start_step: u64 = 0, Integers(0, MAX), Identity later;
         /// Fraction of the schedule spent decaying. If unset, the decay starts right after the
         /// warmup.
         decay_ratio: Option<f64> = None, Reals(0.0, 1.0), Identity;

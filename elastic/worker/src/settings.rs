@@ -107,6 +107,7 @@ pub(crate) fn options(config: &Config, checkpoints: Option<&Path>) -> Result<Opt
     options.extensions = config.extensions()?;
     options.base_weights = checkpoints.and_then(|folder| config.base_weights(folder));
     options.reduction = reduction(config);
+    options.schedule_start = config.lr_scheduler.start_step;
     options.revision = if config.revision() > 1 { Revision::Second } else { Revision::First };
     options.bfloat16_sums = config.sums_in_bfloat16();
     options.padding_idx = config.model.padding_idx.map(i64::from);

@@ -28,6 +28,8 @@ pub enum Decay {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Schedule {
     lr: f64,
+    /// The step from which the others count.
+    start: u64,
     warmup: u64,
     /// First step of the decay.
     decay_from: u64,
@@ -65,12 +67,17 @@ impl Schedule {
         });
         Self {
             lr,
+            start: 0,
             warmup,
             decay_from: total + 1 - decay_steps,
             decay_steps,
             decay: options.decay_type,
             min_factor: options.min_lr_factor,
         }
+    }
+
+    pub(crate) fn starting_at(self, start: u64) -> Self {
+        Self { start, ..self }
     }
 
     /// The learning rate with which step `step` (0 for the first) is applied.
@@ -82,6 +89,7 @@ impl Schedule {
     /// The factor of the base rate: within 0 and 1. After the end it stays.
     #[must_use]
     pub fn factor(&self, Step(step): Step) -> f64 {
+        let step = step.saturating_sub(self.start);
         if step < self.warmup {
             return (step + 1) as f64 / self.warmup as f64;
         }

@@ -148,7 +148,7 @@ impl Engine {
         Ok(Self {
             state: State::fresh(compute, Store::fresh(placement.clone(), slots, devices), base),
             optimizers: Arc::new(optimizers),
-            schedule: config.schedule(),
+            schedule: config.schedule(options.schedule_start),
             batches: None,
             corpus: None,
             cursor: Cursor::default(),

@@ -7,15 +7,19 @@ use std::path::Path;
 
 use anyhow::{Result, bail};
 use config::{Config, Resolved, Start};
+use datasets::TokenFile;
 use hub::{left_out, weights};
 
-use super::{dataset, frozen, initial, validation};
+use super::{dataset, frozen, initial, schedule, validation};
 use crate::{console, launch::role};
 
+const WARMUP: &str = "lr_scheduler.warmup_steps";
+const START: &str = "lr_scheduler.start_step";
 const ROWS: &str = "lora.trainable_token_indices";
 /// The keys of this module that affect the results.
-pub(super) const KEYS: [&str; 6] = [
-    "lr_scheduler.warmup_steps",
+pub(super) const KEYS: [&str; 7] = [
+    WARMUP,
+    START,
     "lora.alpha",
     ROWS,
     "model.enable_weight_tying",
@@ -41,6 +45,7 @@ pub(super) fn apply(resolved: &mut Resolved, start: &Start, is_standalone: bool)
     // A seed checkpoint has neither a schedule nor data of its own.
     let earlier = start.earlier_job().filter(|job| !job.checkpoint.create_seed_checkpoint);
     fit_warmup(resolved, earlier);
+    earlier.inspect(|job| fit_schedule_start(resolved, start, job));
     fit_validation(resolved, earlier.filter(|job| job.validation.enable));
     let job = start.earlier_job().cloned().or_else(|| job_of_weights(&resolved.config));
     fit_balance(&mut resolved.config, start, job.as_ref());
@@ -121,14 +126,43 @@ fn fit_balance(config: &mut Config, start: &Start, earlier: Option<&Config>) {
 }
 
 fn fit_warmup(Resolved { config, origins, .. }: &mut Resolved, earlier: Option<&Config>) {
-    if origins.contains_key("lr_scheduler.warmup_steps") {
+    if origins.contains_key(WARMUP) {
         return;
     }
-    let longest = Config::default().lr_scheduler.warmup_steps;
+    let steps = config.schedule_steps().saturating_sub(config.lr_scheduler.start_step);
     config.lr_scheduler.warmup_steps = match earlier {
         Some(job) => job.lr_scheduler.warmup_steps,
-        None => longest.min(config.schedule_steps() / STEPS_PER_WARMUP_STEP),
+        None => Config::default().lr_scheduler.warmup_steps.min(steps / STEPS_PER_WARMUP_STEP),
     };
+}
+
+/// Keeps the `job`'s schedule, or begins another if that is spent when the finished job gets new data.
+fn fit_schedule_start(resolved: &mut Resolved, start: &Start, job: &Config) {
+    let begun = job.lr_scheduler.start_step;
+    let may_begin = job.sft.enable && resolved.config.job.reconfigure;
+    if resolved.origins.contains_key(START) || begun == 0 && !may_begin {
+        return;
+    }
+    let config = &mut resolved.config;
+    let Some(position) = start.position() else { return };
+    // A rollback may return to an earlier schedule.
+    let is_rolled_back = start.resumed_job().is_none() && position.step < begun;
+    config.lr_scheduler.start_step = if is_rolled_back { 0 } else { begun };
+    let is_unread = |file: &TokenFile| {
+        !position.datasets.contains_key(&file.fingerprint(config.training.seq_len.into()))
+    };
+    if may_begin
+        && position.step >= job.training.steps
+        && schedule::is_spent(config, job, position.step)
+        && dataset::open(config).is_ok_and(|corpus| corpus.train.files().iter().any(is_unread))
+    {
+        config.lr_scheduler.start_step = position.step;
+        note(&format!(
+            "the new data gets a new learning-rate schedule, from step {}",
+            position.step
+        ));
+        fit_warmup(resolved, None);
+    }
 }
 
 fn fit_validation(Resolved { config, origins, .. }: &mut Resolved, earlier: Option<&Config>) {

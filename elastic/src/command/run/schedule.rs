@@ -1,7 +1,6 @@
-//! Refuses a restart whose learning rate is unlikely to be the one that the user means.
+//! Judges whether the learning rate of a restart is the one that the user means.
 
 use anyhow::{Result, ensure};
-use common::print::quoted;
 use config::Config;
 
 use super::dataset::has_own_reader;
@@ -14,8 +13,9 @@ const LEAST_RATE: f64 = 0.25;
 /// Refuses more steps if the longer schedule would take back the `job`'s decay up to `step`.
 pub(super) fn check_jump(wanted: &Config, job: &Config, step: u64) -> Result<()> {
     // A script or a custom worker may have a schedule of its own.
+    let is_unknown = has_own_reader(wanted) && !wanted.is_trainer_script();
     ensure!(
-        has_own_reader(wanted) || rate(wanted, step) <= rate(job, step) + LARGEST_JUMP,
+        is_unknown || rate(wanted, step) <= rate(job, step) + LARGEST_JUMP,
         "its learning rate has decayed by step {step}, and would jump back up in a schedule of {} \
          steps instead of {}: add --job.reconfigure to continue with that rate",
         wanted.schedule_steps(),
@@ -24,26 +24,36 @@ pub(super) fn check_jump(wanted: &Config, job: &Config, step: u64) -> Result<()>
     Ok(())
 }
 
-/// Refuses new data for a fine-tune that finished at `step`, if only the tail of its decay is left
-/// for that data. A restart that changes the rate or the schedule's settings has thought of that.
-pub(super) fn check_new_data(wanted: &Config, job: &Config, step: u64) -> Result<()> {
-    let total = wanted.schedule_steps();
+/// Whether only the tail of the decay is left for the new data of a fine-tune that finished at
+/// `step`. A restart that changes the rate or the schedule's settings has thought of that.
+pub(super) fn is_spent(wanted: &Config, job: &Config, step: u64) -> bool {
     let is_changed = wanted.lr_scheduler != job.lr_scheduler || wanted.optimizer != job.optimizer;
+    wanted.sft.enable
+        && !is_changed
+        && wanted.schedule_steps() > step
+        && rate(wanted, step) < LEAST_RATE
+}
+
+/// Refuses such data if it has not got a new schedule, as when `lr_scheduler.start_step` is set.
+pub(super) fn check_new_data(wanted: &Config, job: &Config, step: u64) -> Result<()> {
     ensure!(
-        !wanted.sft.enable || is_changed || total <= step || rate(wanted, step) >= LEAST_RATE,
+        !is_spent(wanted, job, step),
         "it finished at step {step}, so the learning rate has decayed, and the new data would \
-         hardly be learned. For a new schedule, start a new job with another job.dump_folder and \
-         --checkpoint.initial_load_path {}. To continue this schedule, add \
-         --lr_scheduler.total_steps {total}",
-        quoted(&wanted.checkpoint_folder().to_string_lossy())
+         hardly be learned. For a new schedule, add --lr_scheduler.start_step {step}. To continue \
+         this one, add --lr_scheduler.total_steps {}",
+        wanted.schedule_steps()
     );
     Ok(())
 }
 
 /// Roughly the part of the peak that the decay has left after `step`. Every shape counts as linear.
 fn rate(config: &Config, step: u64) -> f64 {
-    let (keys, total) = (&config.lr_scheduler, config.schedule_steps());
-    let after_warmup = total.saturating_sub(keys.warmup_steps) as f64;
+    let keys = &config.lr_scheduler;
+    let [total, step] =
+        [config.schedule_steps(), step].map(|it| it.saturating_sub(keys.start_step));
+    // The Trainer script derives its warmup, which is short.
+    let warmup = if config.is_trainer_script() { 0 } else { keys.warmup_steps };
+    let after_warmup = total.saturating_sub(warmup) as f64;
     let decay = after_warmup.min(keys.decay_ratio.unwrap_or(1.0) * total as f64);
     let left = total.saturating_sub(step) as f64;
     let share = if left >= decay { 1.0 } else { left / decay };
