@@ -126,7 +126,7 @@ fn the_tokenizers_of_model_and_datasets_are_compared() {
         "--model.hf_assets_path . --training.dataset_cache_folder cache --training.dataset_path";
     assert_says(&job.run(&["a"], &format!("{flags} 1:bytes,1:text"), 2), "different tokenizers");
     let mismatch = "bytes was not prepared with the model's tokenizer";
-    assert_says(&job.run(&["a"], &format!("{flags} bytes"), 0), mismatch);
+    assert_says(&job.run(&["a"], &format!("{flags} bytes"), 2), mismatch);
 }
 
 #[test]

@@ -140,7 +140,7 @@ fn console() {
 
 #[test]
 fn guides() {
-    pytest(&["test_guides.py", "test_starter.py"]);
+    pytest(&["test_guides.py", "test_starter.py", "test_intent.py"]);
 }
 
 #[test]

@@ -282,6 +282,14 @@ impl Resolved {
         if self.config.uses_lora()
             && let Ok(targets) = self.config.lora_targets()
         {
+            if let Some(name) = &targets.idle
+                && self.start().earlier_job().is_none()
+            {
+                bail!(
+                    "lora.target_modules has {name:?}, but routed experts, routers and embeddings \
+                     get no adapters: remove it"
+                );
+            }
             self.notes.extend(targets.notes());
         }
         // torchtitan's files have these keys whether or not they use float8. They must not

@@ -129,7 +129,7 @@ impl Resolved {
             );
         }
         pretrained::apply(self)?;
-        self.note_unused_keys();
+        self.note_unused_keys()?;
         self.complete_extensions()
     }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Result, bail};
 
 use super::{
-    ConfigError, Origin, Problem, Resolved,
+    ConfigError, Origin, Problem, Resolved, Start,
     error::conflict,
     load::Context,
     resolve::assign_all,
@@ -14,11 +14,10 @@ use super::{
     value::{Field, Value},
 };
 
-const DEFAULTS: [(&str, &str); 9] = [
+const DEFAULTS: [(&str, &str); 8] = [
     ("training.mixed_precision_param", "bfloat16"),
     ("parallelism.data_parallel_shard_degree", "-1"),
     ("activation_checkpoint.mode", "selective"),
-    ("checkpoint.enable", "false"),
     ("checkpoint.async_mode", "disabled"),
     ("comm.init_timeout_seconds", "300"),
     ("lr_scheduler.warmup_steps", "200"),
@@ -133,15 +132,10 @@ fn set_batch(resolved: &mut Resolved, microbatch: u32, context: Context) -> Resu
             let unit = u64::from(microbatch) * u64::from(config.expert_batches());
             let continued = if continues { start.batch(config) } else { None };
             let continued = continued.filter(|batch| batch.is_multiple_of(unit));
-            let warning = match continued {
-                Some(_) => start.batch_warning(config),
-                None if continues => Some(
-                    "the checkpoint's batch is not known to be kept: set \
-                     training.global_batch_size to that of the run that is continued"
-                        .to_owned(),
-                ),
-                None => None,
-            };
+            if continues && continued.is_none() {
+                bail!(Start::UNKNOWN_BATCH);
+            }
+            let warning = continued.and_then(|_| start.batch_warning(config));
             let kept =
                 continued.map(u64::cast_signed).or(job.map(|job| job.training.global_batch_size));
             let (global, why) = match kept.filter(|global| *global > 0) {

@@ -136,7 +136,7 @@ impl Resolved {
              not support:\n  {}",
             refused.join("\n  ")
         );
-        self.note_unused_keys();
+        self.note_unused_keys()?;
         // Only the checks of the LoRA and SFT keys are wanted, so a clone takes the defaults.
         self.clone().complete_extensions()?;
         let file = self.print_set_keys();

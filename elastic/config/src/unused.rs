@@ -1,5 +1,6 @@
 //! Notes on the keys that are set, but have no effect because of other keys.
 
+use anyhow::{Result, ensure};
 use std::path::Path;
 
 use datasets::mixture;
@@ -104,7 +105,7 @@ impl Config {
 }
 
 impl Resolved {
-    pub(super) fn note_unused_keys(&mut self) {
+    pub(super) fn note_unused_keys(&mut self) -> Result<()> {
         // Only flags are checked, because torchtitan's files list the keys of disabled features.
         let flags = self.origins.iter().filter(|(_, from)| matches!(from, Origin::CommandLine(_)));
         for ((name, _), (prefix, switch, on)) in flags.flat_map(|it| SWITCHES.map(|of| (it, of))) {
@@ -117,7 +118,9 @@ impl Resolved {
                 self.notes.push(format!("{name} has no effect without {switch} = {on}"));
             }
         }
-        self.notes.extend(self.config.exclusion_note());
+        if let Some(why) = self.config.exclusion_note() {
+            ensure!(self.start().resumed_job().is_some(), "{why}; otherwise remove those parts");
+        }
         // For the same reason, default values are exempt.
         let (config, default) = (&self.config, Config::default());
         let mut unused = Vec::new();
@@ -134,6 +137,7 @@ impl Resolved {
             let names = Vec::from_iter(same.iter().map(|(_, name)| name.as_str())).join(", ");
             self.notes.push(format!("no effect {}: {names}", same[0].0));
         }
+        Ok(())
     }
 }
 

@@ -9,7 +9,7 @@ from harness import ROOT
 TABLE = ROOT / "chaos-tests/warnings.tsv"
 CLASSES = {"speed", "harmless", "chosen", "stored", "fault", "relay"}
 # Lower it with each fix. Never raise it: do the right thing by default, or refuse the job.
-FAULTS = 38
+FAULTS = 4
 
 # The paths below elastic/ that are scanned, and those among them that are not.
 SCOPE = r"(config|prepare|hub|script-export)/src/|src/command/(run|plan|init|finetune|preflight|checkpoint)\b"

@@ -38,11 +38,18 @@ fn check_targets(case: &Targets) {
     let resolved = match Resolved::load(None, &flags) {
         Ok(resolved) => resolved,
         Err(error) => {
+            let error = error.to_string();
+            if error.contains("get no adapters: remove it") {
+                let name = error.split('"').nth(1).expect(&error);
+                let mut selected = case.adapted.iter().filter(|module| module.ends_with(name));
+                assert!(selected.all(|module| is_unsupported(&title(module))), "{case:?}: {error}");
+                return;
+            }
             // PEFT ignores names that match nothing, as long as another one matches.
             let is_matched = |target: &str| case.adapted.iter().any(|name| name.ends_with(target));
             let has_unknown = !case.targets.split(',').all(is_matched);
             assert!(has_unknown || theirs.iter().all(is_unsupported), "{case:?}: {error}");
-            assert!(error.to_string().contains("the model's linear layers are"), "{error}");
+            assert!(error.contains("the model's linear layers are"), "{error}");
             return;
         }
     };

@@ -37,6 +37,8 @@ pub(super) struct Targets {
     /// The layers that only PEFT would adapt, and those that only we adapt, by transformers' names.
     left_out: BTreeSet<String>,
     added: BTreeSet<String>,
+    /// A name of which no layer gets an adapter.
+    pub(super) idle: Option<String>,
 }
 
 /// A weight matrix, or the stacked matrices of routed experts.
@@ -69,6 +71,9 @@ impl Config {
                 bail!("lora.target_modules has {name:?}: {}", choices(&layers));
             } else {
                 targets.modules.extend(selected.iter().filter_map(|layer| layer.ours.clone()));
+                if selected.iter().all(|layer| layer.ours.is_none()) {
+                    targets.idle = Some(name.clone());
+                }
             }
             in_peft.extend(selected.into_iter().map(Layer::title));
         }

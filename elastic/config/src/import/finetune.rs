@@ -193,11 +193,11 @@ pub fn finetune_keys(
         }
         bail!("--{flag} is not supported: {}", super::flag_advice(flag, true, &[]));
     }
-    Ok(flags.finish(import))
+    flags.finish(import)
 }
 
 /// Those of a command's translated `keys` and `given` ones that decide what its job starts from.
-fn of_start(keys: &[String], given: &[String], is_fresh: bool) -> Option<Resolved> {
+pub(super) fn of_start(keys: &[String], given: &[String], is_fresh: bool) -> Option<Resolved> {
     let names = ["job.dump_folder", "checkpoint.folder", "checkpoint.load_step"];
     let is_wanted = |key: &str| names.contains(&key) || key.starts_with("checkpoint.initial_load_");
     let config = Resolved::unchecked(None, &Keys(&[keys, given].concat()).filter(is_wanted))?;

@@ -19,11 +19,12 @@ pub(super) struct Flags<'a> {
     theirs: &'a [(String, String)],
     /// Our keys, which take precedence.
     ours: Vec<Assignment>,
+    arguments: &'a [String],
 }
 
 impl<'a> Flags<'a> {
-    pub(super) fn new(theirs: &'a [(String, String)], ours: &[String]) -> Result<Self> {
-        Ok(Self { theirs, ours: source::arguments(ours)? })
+    pub(super) fn new(theirs: &'a [(String, String)], arguments: &'a [String]) -> Result<Self> {
+        Ok(Self { theirs, ours: source::arguments(arguments)?, arguments })
     }
 
     /// The value that the user has given for one of our keys.
@@ -119,10 +120,22 @@ impl<'a> Flags<'a> {
     }
 
     /// The arguments for the keys that the user has not given, and notes on what was left out.
-    pub(super) fn finish(&self, mut import: Import) -> (Vec<String>, Vec<String>) {
+    /// Only a job that exists already may do without a setting that affects the result.
+    pub(super) fn finish(&self, mut import: Import) -> Result<(Vec<String>, Vec<String>)> {
         import.skip_rest();
         let keys = import.ours.iter().filter(|(key, _)| self.given(key).is_none());
-        (keys.map(argument).collect(), import.skipped)
+        let keys = Vec::from_iter(keys.map(argument));
+        let is_stored = || {
+            let job = super::finetune::of_start(&keys, self.arguments, /* is_fresh */ false);
+            job.is_some_and(|job| job.start().own_job().is_some())
+        };
+        if !import.doubts.is_empty() && !is_stored() {
+            bail!(
+                "these settings cannot be carried over:\n  {}\nTo train without one, remove it",
+                import.doubts.join("\n  ")
+            );
+        }
+        Ok((keys, import.skipped))
     }
 }
 

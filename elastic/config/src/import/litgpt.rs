@@ -83,8 +83,13 @@ pub(super) fn convert_training(import: &mut Import, finetunes: bool) -> Result<(
     }
     // In LitGPT, null turns these off.
     for key in ["train.save_interval", "train.lr_warmup_steps"] {
-        let is_null = import.nulls.contains(key) && import.peek(key).is_none();
-        import.skipped.extend(is_null.then(|| format!("{key} = null: the default is used")));
+        if import.nulls.contains(key) && import.peek(key).is_none() {
+            import.skipped.push(format!("{key} = null: the default is used"));
+            let is_warmup = key == "train.lr_warmup_steps";
+            import
+                .doubts
+                .extend(is_warmup.then(|| format!("{key} = null: for no warmup, write 0")));
+        }
     }
     if !finetunes && import.peek("train.lr_warmup_fraction").is_some() {
         import.take_if("train.lr_warmup_steps", "0");
@@ -145,7 +150,7 @@ fn optimizer(import: &mut Import) -> Result<()> {
                 name = known;
             }
         }
-        import.skip(key, "AdamW is used instead");
+        import.doubt(key, "AdamW is used instead");
     }
     // PyTorch's defaults.
     import.set("optimizer.name", name)?;
@@ -171,7 +176,7 @@ fn optimizer(import: &mut Import) -> Result<()> {
 
 fn schedule(import: &mut Import, finetunes: bool) -> Result<()> {
     import.set("lr_scheduler.decay_type", "cosine")?;
-    import.skip("train.epochs", "set training.steps");
+    import.doubt("train.epochs", "set training.steps");
     import.rename("", &[("train.max_steps", "training.steps")])?;
     if finetunes {
         return Ok(());

@@ -87,6 +87,16 @@ fn convert(text: &str) -> Result<(String, Vec<String>)> {
     Ok((import.toml(tool), import.skipped))
 }
 
+/// Whether one of LitGPT's settings leaves what is learned as it is.
+fn is_incidental(key: &str) -> bool {
+    const NAMES: &str = "access_token download_dir foreach fused num_workers seed";
+    let name = key.rsplit('.').next().unwrap_or_default();
+    ["eval.", "log."].iter().any(|group| key.starts_with(group))
+        || NAMES.split(' ').any(|known| known == name)
+        // Only pretraining reads it, and LitGPT's files for fine-tunes have it too.
+        || key == "train.min_lr"
+}
+
 #[derive(Clone, Default)]
 struct Import {
     /// The other tool's keys that are not converted yet, without the null ones.
@@ -94,6 +104,8 @@ struct Import {
     nulls: BTreeSet<String>,
     ours: BTreeMap<String, Value>,
     skipped: Vec<String>,
+    /// Those of `skipped` without which the job may not be the one that the user means.
+    doubts: Vec<String>,
 }
 
 impl Import {
@@ -109,8 +121,18 @@ impl Import {
 
     fn skip_rest(&mut self) {
         for key in self.theirs.clone().keys() {
-            self.skip(key, "no equivalent");
+            match is_incidental(key) {
+                true => self.skip(key, "no equivalent"),
+                false => self.doubt(key, "no equivalent"),
+            }
         }
+    }
+
+    /// Skips a key that affects the result.
+    fn doubt(&mut self, key: &str, why: &str) {
+        let before = self.skipped.len();
+        self.skip(key, why);
+        self.doubts.extend_from_slice(&self.skipped[before..]);
     }
 
     fn default_to(&mut self, key: &str, value: &str) {

@@ -114,7 +114,7 @@ pub fn pretrain_keys(
     if flags.given("checkpoint.enable") == Some(Value::Bool(false)) {
         import.ours.remove("checkpoint.last_save_in_hf");
     }
-    Ok(flags.finish(import))
+    flags.finish(import)
 }
 
 /// Whether the data is known to need a tokenizer.

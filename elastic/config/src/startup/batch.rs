@@ -4,6 +4,10 @@ use super::{Batch, Earlier, Start};
 use crate::Config;
 
 impl Start {
+    /// The refusal of a job that would continue a checkpoint with a batch for its own ranks.
+    pub const UNKNOWN_BATCH: &str = "the checkpoint's batch is not known: set \
+        training.global_batch_size to that of the run that is continued";
+
     /// The global batch size of the earlier training, in sequences, if it is known.
     #[must_use]
     pub fn batch(&self, config: &Config) -> Option<u64> {

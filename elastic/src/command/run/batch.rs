@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use anyhow::{Result, ensure};
 use common::print::counted;
 use config::{Config, Resolved, Start};
 use datasets::mixture;
@@ -9,8 +10,11 @@ use prepare::examples::{Counts, Leeway};
 
 use crate::launch::{allocation, role};
 
-/// Packing is reported once it divides the number of steps by this.
+/// Packing is refused if it divides the number of steps by this, and leaves less than `FEW_STEPS`.
 const FEWER_STEPS: f64 = 1.5;
+const FEW_STEPS: u64 = 100;
+/// The most passes over its examples that a fine-tune makes without being told its length.
+const MANY_EPOCHS: u64 = 16;
 
 /// How a new job's batch may adapt to its data: whether `seq_len` may shrink, and the number of
 /// sequences that keeps all ranks busy. `standalone` is the value of `--standalone`.
@@ -54,25 +58,49 @@ pub(super) fn with_derived_keys(job: &Config, mine: &Resolved) -> Config {
     job
 }
 
-/// Warns if packing leaves the `epochs` far fewer `steps` than unpacked batches would.
-pub(super) fn packing_warning(config: &Config, epochs: f64, steps: u64) -> Option<String> {
-    if !config.sft.enable || config.sft.examples_per_step.is_some() || steps > config.training.steps
+/// Refuses a job that packing leaves so few `steps` for its `epochs` that it would hardly learn.
+pub(super) fn check_updates(config: &Config, epochs: f64, steps: u64) -> Result<()> {
+    let Config { sft, training, .. } = config;
+    if !sft.enable
+        || sft.examples_per_step.is_some()
+        || steps > training.steps
+        || steps >= FEW_STEPS
     {
-        return None;
+        return Ok(());
     }
+    let batch = training.global_batch_size;
+    let unpacked = (epochs * examples(config).unwrap_or(0) as f64 / batch as f64).ceil();
+    ensure!(
+        unpacked < FEWER_STEPS * steps as f64,
+        "the batch of {batch} counts packed sequences, so this job would make only {}. For \
+         {unpacked} updates of {batch} examples, add --sft.examples_per_step {batch}. To keep the \
+         batch, add --sft.packing",
+        counted(steps as usize, "update")
+    );
+    Ok(())
+}
+
+/// Refuses a fine-tune whose default number of steps would make it learn its examples by heart.
+pub(super) fn check_repeats(config: &Config, leeway: Leeway) -> Result<()> {
+    let Some(examples) = examples(config).filter(|_| config.sft.enable) else { return Ok(()) };
+    let examples = examples as u64 * leeway.sampling.map_or(1, |one_in| one_in.get());
+    // A step has at least one example in each sequence.
+    let sequences = config.micro_batches().unwrap_or(1) * config.micro_batch_size();
+    let steps = config.last_step().0;
+    let epochs =
+        steps * u64::from(config.sft.examples_per_step.unwrap_or(sequences)) / examples.max(1);
+    ensure!(
+        epochs <= MANY_EPOCHS,
+        "the default of {steps} steps would repeat the examples at least {epochs} times: set \
+         training.epochs or training.steps"
+    );
+    Ok(())
+}
+
+/// The number of a fine-tune's prepared examples.
+fn examples(config: &Config) -> Option<usize> {
     let entries = mixture::parse(Path::new(&config.training.dataset_path)).ok()?;
-    let examples: usize =
-        entries.iter().map(|(_, path)| Some(Counts::of(path)?.examples)).sum::<Option<_>>()?;
-    let batch = config.training.global_batch_size;
-    let unpacked = (epochs * examples as f64 / batch as f64).ceil();
-    (unpacked >= FEWER_STEPS * steps as f64).then(|| {
-        format!(
-            "the batch of {batch} counts packed sequences, so this job makes only {}. With {batch} \
-             examples in a batch, it would make {unpacked}: for that, add --sft.examples_per_step \
-             {batch}. With --sft.no_packing, the batch counts examples exactly",
-            counted(steps as usize, "update")
-        )
-    })
+    entries.iter().map(|(_, path)| Some(Counts::of(path)?.examples)).sum()
 }
 
 /// DATA-2: the batch of the checkpoint that a job without `training.global_batch_size` continues.

@@ -8,8 +8,7 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use anyhow::{Context, Result, anyhow, bail};
-use common::error::describe;
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use config::{
     Config, Resolved, Start,
     chat::Prompter,
@@ -74,13 +73,21 @@ pub(super) fn prepare_with(
     if is_first_start && let Some(note) = other_data_note(config, start) {
         console::err(&format!("elastic: note: {note}"));
     }
-    let Some(epochs) = config.training.epochs else { return Ok(()) };
+    let is_new = start.earlier_job().is_none();
+    let Some(epochs) = config.training.epochs else {
+        let has_steps = origins.contains_key("training.steps");
+        return if is_new && !has_steps {
+            Ok(batch::check_repeats(config, leeway)?)
+        } else {
+            Ok(())
+        };
+    };
     let corpus = open(config).map_err(unreadable)?;
     // An epoch of all records is as long as several of a sample.
     let passes = epochs * leeway.sampling.map_or(1.0, |one_in| one_in.get() as f64);
     let steps = last_step(config, passes, corpus.train.files(), start);
-    if is_first_start && let Some(warning) = batch::packing_warning(config, passes, steps) {
-        console::err(&format!("elastic: warning: {warning}"));
+    if is_new && !origins.contains_key("sft.packing") {
+        batch::check_updates(config, passes, steps)?;
     }
     let training = &mut config.training;
     if steps > training.steps && !origins.contains_key("training.steps") {
@@ -293,7 +300,7 @@ fn tokenize(config: &mut Config, leeway: Leeway, start: &Start) -> Result<(), Ex
     }
     config.training.dataset_path = joined(&entries);
     if role().checks_start() {
-        check_tokenizers(config, &entries)?;
+        check_tokenizers(config, &entries, start)?;
     }
     Ok(())
 }
@@ -303,7 +310,7 @@ fn model_tokenizer(config: &Config) -> Result<Option<Tokenizer>> {
 }
 
 /// Compares the datasets' tokenizers with each other and the model's. Unrecorded ones pass.
-fn check_tokenizers(config: &Config, entries: &[(f64, PathBuf)]) -> Result<()> {
+fn check_tokenizers(config: &Config, entries: &[(f64, PathBuf)], start: &Start) -> Result<()> {
     let mut seen = Vec::new();
     let mut known = entries.iter().filter_map(|(_, path)| {
         let description = crate::dataset::describe(path).ok()?.0.tokenizer;
@@ -319,20 +326,19 @@ fn check_tokenizers(config: &Config, entries: &[(f64, PathBuf)]) -> Result<()> {
             );
         }
     }
-    let warn =
-        |error: &anyhow::Error| console::err(&format!("elastic: warning: {}", describe(error)));
-    let model = model_tokenizer(config).inspect_err(warn).ok().flatten();
+    // A job that trains already goes on, even if its exports have another tokenizer.
+    let is_stored = start.own_job().is_some();
+    let model =
+        model_tokenizer(config).or_else(|why| if is_stored { Ok(None) } else { Err(why) })?;
     let Some(how) = model.and_then(|model| tokenizer.difference(&model)) else { return Ok(()) };
-    let error = anyhow!(
+    let is_pretrained = config.checkpoint.initial_load_in_hf || config.model.pretrained.is_some();
+    ensure!(
+        is_stored && !is_pretrained,
         "{first} was not prepared with the model's tokenizer ({how}): prepare it with --tokenizer \
-         {}, or set training.dataset_path to the raw files",
-        config.model.hf_assets_path.as_deref().unwrap_or_default()
+         {}, or set training.dataset_path to the raw files{}",
+        config.model.hf_assets_path.as_deref().unwrap_or_default(),
+        if is_pretrained { "" } else { ". To learn its tokens, leave model.hf_assets_path out" }
     );
-    // New weights can learn any tokens.
-    if config.checkpoint.initial_load_in_hf || config.model.pretrained.is_some() {
-        return Err(error);
-    }
-    warn(&error);
     Ok(())
 }
 

@@ -1,17 +1,67 @@
-//! Warns if the checkpoints that a job keeps will not fit its disk.
+//! Checks whether the checkpoints that a job keeps will fit its disk.
 
+use std::path::Path;
+
+use anyhow::{Result, ensure};
 use common::print::bytes;
-use config::Config;
+use config::{Config, Resolved, Start};
+use dcp::storage::is_url;
 use job::{Step, unstable::JobState};
+
+const KEEP: &str = "checkpoint.keep_latest_k";
 
 /// The most that exist at once: the next one is complete before the older of two goes.
 pub(in crate::command) const RECOVERY_CHECKPOINTS: u64 = 3;
 
+/// Float32 weights, and two moments.
+const BYTES_PER_PARAMETER: u64 = 12;
+
+/// Refuses a new job that would fill its disk by the default number of checkpoints,
+/// and then could not save its result.
+pub(super) fn check(resolved: &Resolved) -> Result<()> {
+    let config = &resolved.config;
+    let folder = config.checkpoint_folder();
+    if is_url(&folder) || resolved.origins.contains_key(KEEP) {
+        return Ok(());
+    }
+    let folder = std::path::absolute(folder)?;
+    let (Some(free), Some(each)) = (folder.ancestors().find_map(free_bytes), estimate(config))
+    else {
+        return Ok(());
+    };
+    let most = config.kept_checkpoints(config.saves_after(0));
+    ensure!(
+        most.saturating_mul(each) <= free || !matches!(resolved.start(), Start::New),
+        "the job would hold up to {most} checkpoints of about {} at once, but the disk of {} has \
+         {} free: choose another checkpoint.folder, or set {KEEP}, the number that it keeps",
+        bytes(each),
+        folder.display(),
+        bytes(free)
+    );
+    Ok(())
+}
+
+/// The bytes of a checkpoint, if the model is known.
+fn estimate(config: &Config) -> Option<u64> {
+    if config.is_script() {
+        return Some(
+            config.script_sizes().ok()?.memory().state.saturating_sub(config.omitted_bytes()),
+        );
+    }
+    let model = config.trained_outline().ok().filter(|_| config.elastic.worker_bin.is_none())?;
+    let own = model.parameters().into_iter().filter(|parameter| parameter.tied.is_none());
+    Some(BYTES_PER_PARAMETER * own.map(|it| it.shape.iter().product::<usize>() as u64).sum::<u64>())
+}
+
+fn free_bytes(folder: &Path) -> Option<u64> {
+    let disk = rustix::fs::statvfs(folder).ok()?;
+    Some(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
 /// Call it when `step` has been committed. Returns `None` for a bucket, too.
 pub(super) fn warning(state: &JobState, mine: &Config, step: Step) -> Option<String> {
     let folder = mine.checkpoint_folder();
-    let disk = rustix::fs::statvfs(&folder).ok()?;
-    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+    let free = free_bytes(&folder)?;
     let files: Vec<dcp::FileDigest> =
         job::codec::decode(&state.checkpoints.get(&step)?.files).ok()?;
     let each: u64 = files.iter().map(|file| file.bytes).sum();

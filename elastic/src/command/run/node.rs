@@ -83,6 +83,7 @@ fn prepare_start(args: &RunArgs, resolved: &Resolved, options: &Options) -> Resu
         supervisor::report(Report::StartedFresh);
     }
     if options.founds {
+        super::disk::check(resolved)?;
         let download = || {
             initial::prefetch(config, || config::Start::read(config, false))?;
             super::fitted::check_head(resolved)?;

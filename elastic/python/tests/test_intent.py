@@ -1,0 +1,120 @@
+"""A new job whose settings would not do what they say is refused, with the setting that helps."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+from commands import elastic, hub_double, result, write_model, write_records
+
+TUNE = "run --standalone 1 --model.pretrained model --sft.enable --training.dataset_path data.jsonl"
+BRANCH = "--checkpoint.initial_load_path old --checkpoint.initial_load_model_only=false"
+
+
+@pytest.fixture(autouse=True)
+def files(sandbox):
+    write_model()
+    write_records()
+    Path("text.txt").write_text("some text\n" * 400)
+
+
+def test_a_fine_tune_that_would_hardly_train_or_never_end_is_refused():
+    line = f"{TUNE} --training.global_batch_size 4 --print-config"
+    assert "training.epochs or training.steps" in elastic(line, 2)
+    said = elastic(f"{line} --training.epochs 1", 2)
+    assert "only 1 update. For 10 updates" in said
+    for advice in re.findall(r"add (--\S+(?: 4)?)", said):
+        elastic(f"{line} --training.epochs 1 {advice}")
+
+
+def test_new_data_gets_the_schedule_of_a_new_job_and_a_restart_keeps_it():
+    line = f"{TUNE} --sft.no_packing --training.global_batch_size 2 --metrics.log_freq 1 "
+    line += "--training.seq_len 64 --training.epochs 1"
+
+    def rates():
+        (log,) = Path("outputs").glob("**/metrics.jsonl")
+        steps = [json.loads(row) for row in log.read_text().splitlines()]
+        return [step["lr"] for step in steps if "lr" in step]
+
+    write_records(count=80)
+    elastic(line)
+    first = rates()
+    write_records(count=20)
+    finished = result(elastic(f"{line} --job.reconfigure"))
+    assert finished[0] == 50 and result(elastic(line)) == finished
+    both = rates()
+    elastic(f"{line} --fresh")
+    assert both == first + rates()[-10:]
+
+
+def test_settings_without_their_effect_are_refused():
+    line = f"{TUNE} --training.steps 2 --print-config"
+    assert "remove it" in elastic(f"{line} --lora.r 2 --lora.target_modules q_proj,embed_tokens", 2)
+    said = elastic(f"{line} --checkpoint.exclude_from_loading dataloader {BRANCH}", 2)
+    assert "exclude train_state" in said
+
+
+@pytest.mark.parametrize(
+    ("setting", "is_refused"),
+    [
+        ("optimizer: bitsandbytes.optim.PagedLion", True),
+        ("train: {lr_warmup_steps: null}", True),
+        ("lora_rank: 64", True),
+        ("eval: {evaluate_example: first}\ntrain: {min_lr: 6.0e-05}\naccess_token: x", False),
+    ],
+)
+def test_a_litgpt_file_loses_no_setting_that_matters(setting, is_refused):
+    Path("lit.yaml").write_text(f"checkpoint_dir: model\n{setting}\n")
+    said = elastic("finetune --config lit.yaml --data data.jsonl --print-config", 2 * is_refused)
+    assert ("cannot be carried over" in said) == is_refused
+
+
+def test_a_torchtitan_file_saves_unless_it_says_otherwise():
+    Path("titan.toml").write_text("[training]\nsteps = 3\n")
+    said = elastic("run --job.config_file titan.toml --print-config")
+    assert re.search(r"\[checkpoint\]\n(#.*\n)*enable = true", said), said
+
+
+def test_checkpoints_that_cannot_fit_their_disk_are_refused_by_default():
+    huge = "--model.dim 65536 --model.n_layers 1000 --model.n_heads 64 --model.n_kv_heads 64"
+    said = elastic(f"run --standalone 1 {huge} --training.dataset_path text.txt", 2)
+    assert "set checkpoint.keep_latest_k" in said
+
+
+def test_a_dataset_on_the_hub_is_refused_if_a_word_holds_most_of_it_out(monkeypatch):
+    folder = Path("hub/datasets/owner/name")
+    folder.mkdir(parents=True)
+    (folder / "README.md").write_text(
+        "---\nconfigs:\n- {config_name: a, data_files: '*.txt'}\n---\n"
+    )
+    (folder / "a.txt").write_text("some text\n" * 10)
+    (folder / "unit_test_generation.txt").write_text("more text\n" * 100)
+    line = "data prepare --out tokens --validation-fraction 0 hf://datasets/owner/name"
+    with hub_double(Path("hub")) as address:
+        monkeypatch.setenv("HF_ENDPOINT", address)
+        monkeypatch.setenv("HF_HUB_OFFLINE", "0")
+        monkeypatch.setenv("HF_HOME", "home")
+        assert "append #/train" in elastic(line, 2)
+        assert "1,100 tokens to train on" in elastic(f"{line}#/train")
+
+
+def test_a_restart_and_a_new_job_keep_what_the_weights_mean():
+    config = Path("model/config.json")
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"tie_word_embeddings": True}))
+    line = f"{TUNE} --lora.r 2 --lr_scheduler.total_steps 2 --training.steps"
+    assert "so the two are not tied" in elastic(f"{line} 1 --lora.alpha 4")
+    assert "from step 1" in elastic(f"{line} 2 --lora.alpha 4")
+
+    later = f"{line} 1 --dump-folder new --checkpoint.initial_load_path outputs/checkpoint"
+    assert re.search(r"alpha = 4\.0", elastic(f"{later} --print-config"))
+    other = f"{TUNE} --training.steps 1 --dump-folder other --checkpoint.initial_load_path model"
+    assert "enable_weight_tying=false" in elastic(f"{other} --checkpoint.initial_load_in_hf", 2)
+
+
+def test_campaign_one_long_example_does_not_fill_the_disk_with_padding():
+    write_model(max_position_embeddings=100_000)
+    write_records(count=60_000)
+    with Path("data.jsonl").open("a") as file:
+        print(json.dumps({"instruction": "x" * 90_000, "output": "yes"}), file=file)
+    said = elastic(f"{TUNE} --sft.no_packing --training.steps 1", 2)
+    assert "(line 60001 of data.jsonl), so the prepared data would take 21 GB" in said
