@@ -81,7 +81,7 @@ def test_campaign_a_rank_has_no_second_copy_while_another_gathers_the_frozen_wei
 def test_campaign_a_forward_pass_that_changes_a_frozen_weight_is_named() -> None:
     output = Process(PYTHON, SCRIPT, "in-place").finish(1)
     assert "changes the frozen layers.0.base.weight in place" in output, output
-    assert "changes the frozen" in run(1, SCRIPT, "--", "in-place").finish(2)
+    assert "changes the frozen" in run(1, SCRIPT, "--", "in-place").finish(3)
     # The script asserts that training has left its frozen weights as they were.
     assert len(alone("max-norm")) > 0
 

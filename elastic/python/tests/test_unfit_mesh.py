@@ -64,7 +64,8 @@ def test_campaign_a_body_that_runs_out_of_memory_saves_only_a_whole_state(fault:
     Path("hurry").touch()
     said = job.finish()
     is_whole = fault == "body"
-    assert ("saves before it tries again" in said) == is_whole != ("redone" in said), said
+    saved = re.search(r"step (\d+): .* saves before it tries again.* Steps after \1,", said)
+    assert bool(saved) == is_whole == ("saves before" in said), said
     assert f"average: {0.0 if is_whole else 150.0}" in said, said
 
 
