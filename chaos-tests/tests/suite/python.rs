@@ -110,7 +110,7 @@ fn generated_loops() {
 
 #[test]
 fn script_state() {
-    pytest(&["test_state.py", "test_slots.py"]);
+    pytest(&["test_state.py", "test_slots.py", "test_large_state.py"]);
 }
 
 #[test]
