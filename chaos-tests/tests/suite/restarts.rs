@@ -88,7 +88,9 @@ fn res_1_the_printed_join_line_outlives_its_first_node_and_its_era() {
     let mut first = job.command("a", "a", "");
     job.spawn("a", first.env_remove("ELASTIC_TOKEN"));
     let token = job.wait("join line", |job| {
-        Some(format!("--token {}", job.read("a.out").split_once("--token ")?.1.lines().next()?))
+        let said = job.read("a.out");
+        let file = said.split_once("--token \"$(cat ")?.1.split_once(")\"")?.0;
+        Some(format!("--token {}", fs::read_to_string(file.trim_matches('\'')).ok()?))
     });
     job.stop(&["a"]);
     job.spawn("a", first.arg("--checkpoint.keep_latest_k=3"));

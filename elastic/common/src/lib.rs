@@ -10,4 +10,5 @@ pub mod log;
 pub mod print;
 pub mod process;
 pub mod scratch;
+pub mod secrets;
 pub mod text;

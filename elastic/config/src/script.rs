@@ -93,7 +93,7 @@ pub fn applies_to_scripts(key: &Key) -> bool {
         "checkpoint" => among(
             "enable folder interval interval_minutes recovery async_mode keep_latest_k keep_best \
              enable_first_step_checkpoint permanent_interval command command_timeout_s \
-             save_frozen_weights",
+             save_frozen_weights load_step",
         ),
         _ => false,
     }
@@ -105,19 +105,25 @@ impl Config {
         self.job.script.is_some()
     }
 
-    /// Describes the job in the checkpoint folder, with the fields of Python's `Stored`.
-    fn stored_job(&self) -> Option<serde_json::Value> {
-        let folder = dcp::Folder::look(dcp::Dir::at(&self.checkpoint_folder()).ok()?);
-        let previous = actors::unstable::previous_job(&folder)?;
-        let job: Self = serde_json::from_str(&previous.config).ok()?;
-        Some(serde_json::json!({
+    /// Describes the job that `start` continues, with the fields of Python's `Stored`.
+    fn stored_job(&self, start: &Start) -> Option<serde_json::Value> {
+        let job = start.own_job()?;
+        let mut stored = serde_json::json!({
             "fingerprint": job.job.script_fingerprint.as_ref()?,
-            "has_trained": previous.checkpoint.or(previous.finished).is_some(),
-            "stopped_at": previous.finished.filter(|step| *step < job.last_step()).map(|step| step.0),
+            "arguments": job.job.script_args,
+            "is_rollback": start.resumed_job().is_none(),
             "resumed_at": job.job.script_resumed_at,
             "recorded": job.job.script_facts,
             "steps": job.training.steps,
-        }))
+        });
+        if start.resumed_job().is_some() {
+            let folder = dcp::Folder::look(dcp::Dir::at(&self.checkpoint_folder()).ok()?);
+            let previous = actors::unstable::previous_job(&folder)?;
+            let stopped_at = previous.finished.filter(|step| *step < job.last_step());
+            stored["has_trained"] = previous.checkpoint.or(previous.finished).is_some().into();
+            stored["stopped_at"] = stopped_at.map(|step| step.0).into();
+        }
+        Some(stored)
     }
 }
 
@@ -133,6 +139,7 @@ impl Resolved {
             ensure!(self.config.job.script_args.is_empty(), "job.script_args needs job.script");
             return Ok(());
         };
+        common::secrets::hide(&shlex::split(&self.config.job.script_args).unwrap_or_default());
         // With a fingerprint, a launcher has already run the script and passed its keys on.
         if self.config.job.script_fingerprint.is_some() {
             if self.config.is_trainer_script() {
@@ -210,7 +217,7 @@ impl Resolved {
         let python = python();
         // Not `self.start()`, which would remember a folder that the script may still change.
         let start = Start::read(&self.config, self.is_fresh);
-        let stored = start.resumed_job().and_then(|_| self.config.stored_job());
+        let stored = self.config.stored_job(&start);
         let request = serde_json::json!([self.config, Vec::from_iter(self.origins.keys()), stored]);
         let mut command = python_module("_elastic.describe");
         command.arg(request.to_string()).args(is_dry_run.then_some("--dry-run"));

@@ -170,6 +170,18 @@ fn nccl_defaults() -> Vec<(&'static str, &'static str)> {
     transport::collective::unstable::nccl_defaults()
 }
 
+/// Hides the secrets among a script's arguments in the worker's own log. Returns them.
+#[pyfunction]
+fn hide_secrets(words: Vec<String>) -> Vec<String> {
+    common::secrets::hide(&words)
+}
+
+/// The arguments, with `***` for each secret.
+#[pyfunction]
+fn mask_secrets(words: Vec<String>) -> Vec<String> {
+    common::secrets::mask(&words)
+}
+
 /// Fetches a model's weights. Only an outage is an error, since transformers reads more formats.
 #[pyfunction]
 fn download(py: Python, name: &str, revision: Option<&str>) -> PyResult<()> {
@@ -220,6 +232,8 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(step::clip_coefficient, module)?)?;
     module.add_function(wrap_pyfunction!(calls::signatures, module)?)?;
     module.add_function(wrap_pyfunction!(identities::identities, module)?)?;
+    module.add_function(wrap_pyfunction!(hide_secrets, module)?)?;
+    module.add_function(wrap_pyfunction!(mask_secrets, module)?)?;
     module.add_function(wrap_pyfunction!(download, module)?)?;
     module.add_function(wrap_pyfunction!(complete_result, module)?)?;
     module.add_function(wrap_pyfunction!(upload, module)?)?;

@@ -138,8 +138,8 @@ def test_the_join_line_repeats_the_command_and_each_node_says_why_it_ends() -> N
     first = Process(ELASTIC, *line.split())
     first.until(lambda: " --token " in first.output())
     (join,) = re.findall(r"(?m)^  elastic (finetune model .*)", first.output())
-    assert len(join.split()) == 10, join
-    second = Process(ELASTIC, *shlex.split(join), "--node-id=b", "--listen=127.0.0.1:0")
+    assert len(shlex.split(join)) == 10, join
+    second = Process("sh", "-c", f'exec "$0" {join} --node-id=b --listen=127.0.0.1:0', ELASTIC)
     for node, process in {"a": first, "b": second}.items():
         said = process.finish()
         assert "to use the result:" in said or f"node {node} is done: the job has finished" in said

@@ -404,7 +404,8 @@ def test_campaign_the_guides_trainer_script_leaves_its_model_in_the_bucket(fleet
     Path("requirements.txt").write_text("transformers\n")
     monkeypatch.setenv("ODD", ODD)
     command = Page("docs/running/spot.md").take("--job train.py")
-    flags = f"--include model --secret ODD --elastic.device cpu {fleet.endpoint}"
+    monkeypatch.setenv("HF_TOKEN", planted := "hf_plantedInThisTest0123456789")
+    flags = f"--include model --secret ODD --secret HF_TOKEN --elastic.device cpu {fleet.endpoint}"
     shell(command.replace(" -- ", f" {flags} -- --out_dir {shlex.quote(ODD)} "))
     Process(TOOLS / "cfn-lint", "tune/stack.yaml").finish()
     assert "export ODD" in shell("ODD= bash tune/up.sh", 2)
@@ -413,6 +414,9 @@ def test_campaign_the_guides_trainer_script_leaves_its_model_in_the_bucket(fleet
     assert fleet.state()["ended"] is None, fleet.logs()
     shell("aws s3 sync s3://my-bucket/my-tune-fleet/output output")
     assert os.listdir("output") == [ODD]
+    shell("aws s3 sync s3://my-bucket bucket")
+    written = [path for name in ("bucket", "tune") for path in Path(name).rglob("*")]
+    assert not [it for it in written if it.is_file() and planted.encode() in it.read_bytes()]
     assert Path("output", ODD, "model.safetensors").exists()
     assert "condition is finished. " in fleet.emails[-1]
     # Like the replacement of a lost node, the next one has no model to upload.

@@ -45,6 +45,8 @@ COMMAND = (
         ("aws", "aws --job.dump_folder out", "remove --job.dump_folder"),
         ("aws", "aws --include missing", 'cannot copy --include "missing"'),
         ("aws", "aws --include gs://bucket/data", "copy it to S3"),
+        ("job.toml", "train.py --job.script_args='--hub_token abc'", "add --secret HF_TOKEN"),
+        ("aws", "aws --checkpoint.command='up --password abc'", "--password '***'"),
         ("aws", "aws --secret NAME=value", "only the variable's name"),
         ("aws", "aws --max-node-hours 0", "--max-node-hours"),
         ("aws", "skypilot --max-node-hours 1", "need --spot aws"),

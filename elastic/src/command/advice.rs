@@ -33,7 +33,7 @@ pub(super) fn script_arguments(typed: &[String]) -> Option<String> {
         [&for_elastic[..], &["--".into()], &for_script, typed.get(end + 1..).unwrap_or_default()];
     Some(format!(
         "`elastic {command}` does not take {flag}. Put the script's arguments after `--`:\n  {}{}",
-        join_line::for_shell(&words.concat()),
+        join_line::for_shell(&common::secrets::mask(&words.concat())),
         otherwise.unwrap_or_default()
     ))
 }

@@ -71,6 +71,7 @@ fn run_command_line() -> Status {
         let arguments = arguments.collect::<Result<Vec<_>, _>>();
         let arguments =
             arguments.map_err(|word| fail(Exit::Usage, &format!("argument {word:?} is not UTF-8")));
+        let arguments = arguments.inspect(|words| drop(common::secrets::hide(words)));
         let command = arguments.and_then(|words| parse::parse(&words, &advice::foreign_flag));
         command.map_or_else(Status::from, execute)
     };

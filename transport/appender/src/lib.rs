@@ -21,7 +21,7 @@ use std::{
 };
 
 pub use file::LogFile;
-pub use passwords::hide_passwords;
+pub use passwords::{hide_in_urls, hide_passwords, hide_values};
 pub use writer::BackgroundWriter;
 
 /// Bytes that may be queued.

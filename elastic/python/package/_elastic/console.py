@@ -1,7 +1,7 @@
 """Output streams that never fail the script, and never hold up a step or a save.
 
 Before and after training they wait for their reader, as Python's own do. During training they drop
-what it does not take, and say how much that was.
+what it does not take, and say how much that was. They mask the secrets of the script's arguments.
 """
 
 import io
@@ -22,6 +22,13 @@ dropped_lines = Counter[tuple[str, str]]()
 dropped_bytes = Counter[tuple[str, str]]()
 # The stderr of the user's command. Under `--standalone`, an agent's own goes to the launcher.
 user_stderr: TextIO = sys.stderr
+secrets: list[str] = []
+
+
+def mask(text: str) -> str:
+    for secret in secrets:
+        text = text.replace(secret, "***")
+    return text
 
 
 class Stream(io.FileIO):
@@ -30,7 +37,10 @@ class Stream(io.FileIO):
 
     def write(self, data: Any, /) -> int:
         whole = memoryview(data).cast("B")
-        rest, cause = self.send(whole)
+        shown = whole
+        for secret in secrets:
+            shown = memoryview(bytes(shown).replace(secret.encode(), b"***"))
+        rest, cause = self.send(shown)
         if rest:
             self.has_dropped = True
             key = str(self.name).strip("<>"), cause

@@ -44,6 +44,10 @@ class Stored:
     # The step at which an early stop ended the job, and the last stop that the job resumed from.
     stopped_at: int | None = None
     resumed_at: int = 0
+    # Whether `--fresh` makes a new job of one of this job's checkpoints.
+    is_rollback: bool = False
+    # `job.script_args`, which was stored up to 0.6.0.
+    arguments: str | None = None
 
     @staticmethod
     def format(facts: dict[str, str]) -> str:
@@ -81,6 +85,8 @@ class Launch:
     stored: Stored | None = None
     # The configuration files that the arguments name, and whether the script has read each.
     configurations: dict[str, bool] = field(default_factory=dict)
+    # The model files that the script has opened. Only the run that describes the job knows them.
+    loaded: set[str] = field(default_factory=set)
     # The `Script` that Rust trains. It is set once training has begun.
     replica: Any = None
     # The exception that ended the script.
@@ -98,6 +104,9 @@ class Launch:
     token_rows: str = ""
     # Whether `Pretrained.tile_loss` has taken effect.
     tiles_loss: bool = False
+    # Describes the job again in a new interpreter, which gets the given facts as `first_facts`.
+    repeat: Callable[[dict[str, str]], NoReturn] | None = None
+    first_facts: dict[str, str] | None = None
 
     @property
     def is_finetune(self) -> bool:
@@ -159,6 +168,7 @@ def run_script(launch: Launch) -> str | None:
     script = FINETUNE if launch.is_finetune else launch["job.script"]
     sys.argv = [script, *shlex.split(launch["job.script_args"])]
     launch.watch_configurations(sys.argv[1:])
+    console.secrets = native.hide_secrets(sys.argv[1:])
     if not getattr(sys.flags, "safe_path", False):
         sys.path[0] = os.path.dirname(os.path.realpath(script))
     launch.path = os.path.abspath(script)
@@ -180,7 +190,7 @@ def run_script(launch: Launch) -> str | None:
         launch.error = exit
         if not isinstance(exit.code, int):
             print(exit.code, file=sys.stderr)
-        return f"it called sys.exit({exit.code!r})"
+        return console.mask(f"it called sys.exit({exit.code!r})")
     except BaseException as error:
         if launch.is_finetune and not launch.worker and isinstance(error, Exception):
             refuse(launch, error)
@@ -201,7 +211,7 @@ def advice_for(error: BaseException) -> str | None:
 
 def summarize(error: BaseException) -> str:
     """Describes the exception in one line, and records its stack for `elastic events`."""
-    message = str(error).strip().partition("\n")[0]
+    message = console.mask(str(error)).strip().partition("\n")[0]
     if len(message) > MAX_MESSAGE:
         message = message[:MAX_MESSAGE].rsplit(". ", 1)[0]
     if advice := advice_for(error):
@@ -234,11 +244,15 @@ def refuse(launch: Launch, error: Exception) -> NoReturn:
 
 def end_description(code: int) -> NoReturn:
     """Ends the run that describes the job. `finally` or `atexit` would save an untrained model."""
+    clean_up()
+    os._exit(code)
+
+
+def clean_up() -> None:
     for child in multiprocessing.active_children():
         child.kill()
     # Removes temporary directories.
     weakref.finalize._exitfunc()  # type: ignore[attr-defined]
-    os._exit(code)
 
 
 def serve(launch: Launch, replica: object) -> None:

@@ -28,10 +28,12 @@ if __name__ == "__main__":
     faulthandler.register(signal.SIGURG, os.dup(agent[1]), all_threads=True)
     worker = native.Worker()
     config = json.loads(worker.config)
+    job = config["job"]
+    job["script_args"] = os.environ.pop("ELASTIC_SCRIPT_ARGUMENTS", job["script_args"])
     overrides = [f"training.{name}" for name in config["training"]]
     launch = Launch(config, overrides, stdout, stderr, worker)
-    launch.stored = Stored(launch["job.script_fingerprint"], config["job"].get("script_facts"))
-    launch.stored.resumed_at = config["job"].get("script_resumed_at", 0)
+    launch.stored = Stored(launch["job.script_fingerprint"], job.get("script_facts"))
+    launch.stored.resumed_at = job.get("script_resumed_at", 0)
     failure = run_script(launch)
     if launch.replica is None:
         reason = failure or "the script ended without calling elastic.fit"

@@ -87,16 +87,20 @@ impl Run {
 }
 
 fn print_config(args: &RunArgs, is_short: bool) -> Result<Exit> {
-    let resolved = args.load()?;
+    let mut resolved = args.load()?;
     resolved.notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
     let nodes = args.standalone.unwrap_or(resolved.config.elastic.min_nodes);
     resolved.config.check_pipelines(nodes)?;
     let (fitted, _) = preflight::dry_run(&resolved, args.standalone, /* estimates */ false)?;
     preflight::check_group(&resolved.config, args.standalone)?;
+    let masked = common::secrets::mask_line(&resolved.config.job.script_args);
+    let has_secret = masked.map(|line| resolved.config.job.script_args = line).is_some();
     let text = if is_short { resolved.print_given() } else { resolved.print_beside(Some(&fitted)) };
     let shown = appender::hide_passwords(&text);
-    if shown != text {
-        eprintln!("elastic: warning: secrets in URLs are hidden: restore them to run this");
+    if has_secret || shown != text {
+        eprintln!(
+            "elastic: warning: secrets in URLs are hidden, as in arguments: restore them to run this"
+        );
     }
     print(&shown);
     Ok(Exit::Finished)

@@ -296,6 +296,13 @@ pub(in crate::command) fn preview(resolved: &Resolved) -> Result<Option<String>>
 /// `None` if the model only becomes the frozen weights of new adapters, or the ranks read it.
 fn copy(config: &Config, path: &Path, folder: &Folder) -> Result<Option<Commit>> {
     let files = assets::of_checkpoint(path)?;
+    if config.is_script() {
+        // Only the script knows its model, and its tensors keep their types.
+        let checkpoint = Checkpoint::open(path)?;
+        checkpoint.verify()?;
+        keep_assets(config, files, folder)?;
+        return write_stage(config, &checkpoint, step(&checkpoint)?, folder).map(Some);
+    }
     check_description(config, path)?;
     if let Some(weights) = RemoteWeights::pin(config, path)? {
         config::weights::names(config)?.check_head(&*hub::weights::open(path)?)?;
@@ -358,7 +365,7 @@ fn with_weights<T>(
         }
         let checkpoint = checkpoint.with_torchtitan_names()?;
         match has_adapters(&checkpoint) {
-            true if !config.uses_lora() && !config.is_script() && !config.is_foreign() => bail!(
+            true if !config.uses_lora() && !config.is_foreign() => bail!(
                 "it holds only LoRA adapters: merge them with `elastic ckpt to-hf`, and start \
                      from that model"
             ),
@@ -394,12 +401,16 @@ fn check_flavor(config: &Config) -> Result<()> {
 fn stage(config: &Config, source: &dyn Source, folder: &Folder) -> Result<Commit> {
     let step = check_loaded(config, source)?;
     let kept = Selected { source, keep: &|key| is_loaded(config, key) };
+    write_stage(config, &cast(&kept, Some(Dtype::F32)), step, folder)
+}
+
+fn write_stage(config: &Config, source: &dyn Source, step: u64, folder: &Folder) -> Result<Commit> {
     let era = folder.next_era()?;
     let name = stage_name(era, 0, step);
     let path = folder.stage(&name);
     // What an interrupted start left.
     let _ = folder.stage_dir(&name).remove("");
-    write_dcp(&cast(&kept, Some(Dtype::F32)), &path, &[])?;
+    write_dcp(source, &path, &[])?;
     commit(config, era, step, folder.staged_files(&name)?)
 }
 

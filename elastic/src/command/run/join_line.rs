@@ -1,16 +1,25 @@
-//! Builds the join line, which adds a node, and the command that resumes a job. A token is printed
-//! only if elastic generated it: output often ends up in logs that others can read.
+//! Builds the join line, which adds a node, and the command that resumes a job. Output often ends
+//! up in logs that others can read, so a token is printed only to a terminal, and only if elastic
+//! generated it. Other secrets are never printed.
 
-use std::{env, fs, io::Write, os::unix::fs::OpenOptionsExt, path::Path, sync::OnceLock};
+use std::{
+    env, fs,
+    io::{self, IsTerminal, Write},
+    os::unix::fs::OpenOptionsExt,
+    path::Path,
+    sync::OnceLock,
+};
 
 use anyhow::{Context, Result};
-use common::print::quoted;
+use common::{print::quoted, secrets};
 use config::{Config, Keys};
 
 use crate::{cli::RunArgs, launch::role};
 
 /// File in the node's folder with the whole command, readable by its owner only.
 const FILE: &str = "join-line";
+/// File in the node's folder with a generated token, readable by its owner only.
+const TOKEN_FILE: &str = "join-token";
 /// File in the node's folder with the result of [`resuming`].
 const RESUME_FILE: &str = "resume-line";
 /// Exists in the folder of a node that was ever given a token by the user.
@@ -89,6 +98,9 @@ fn is_given(folder: &Path) -> bool {
 /// Stores the command, and returns it as it may be printed.
 pub(super) fn keep(folder: &Path, line: &str) -> String {
     write_private(&folder.join(FILE), line);
+    if let Some((_, token)) = line.rsplit_once(" --token ").filter(|_| !is_given(folder)) {
+        write_private(&folder.join(TOKEN_FILE), token);
+    }
     redact(folder, line)
 }
 
@@ -126,14 +138,16 @@ pub(super) fn resuming() -> String {
 
 /// Stores the command that resumes the job, for `elastic resume`.
 pub(super) fn keep_resuming(folder: &Path) {
-    write_private(&folder.join(RESUME_FILE), &appender::hide_passwords(&resuming()));
+    write_private(&folder.join(RESUME_FILE), &appender::hide_in_urls(&resuming()));
 }
 
-/// The stored resume command of the node in `dump` that the job admitted last.
+/// The printable resume command of the node in `dump` that the job admitted last.
 pub(crate) fn latest_resuming(dump: &Path) -> Option<String> {
     let files = report::node_folders(dump).into_iter().map(|node| node.join(RESUME_FILE));
     let latest = files.max_by_key(|file| file.metadata().and_then(|it| it.modified()).ok())?;
-    fs::read_to_string(latest).ok()
+    let line = fs::read_to_string(&latest).ok()?;
+    let has_secret = secrets::mask_line(&line.replace("--token \"$ELASTIC_TOKEN\"", "")).is_some();
+    Some(if has_secret { format!("sh {}", quoted_path(&latest)) } else { line })
 }
 
 fn write_private(path: &Path, line: &str) {
@@ -145,8 +159,23 @@ fn write_private(path: &Path, line: &str) {
 }
 
 fn redact(folder: &Path, line: &str) -> String {
-    match line.split_once(" --token ") {
-        Some((start, _)) if is_given(folder) => format!("{start} --token \"$ELASTIC_TOKEN\""),
-        _ => line.to_owned(),
+    let (command, token) = line.rsplit_once(" --token ").unwrap_or((line, ""));
+    let token = if is_given(folder) {
+        "\"$ELASTIC_TOKEN\"".into()
+    } else if io::stdout().is_terminal() && io::stderr().is_terminal() {
+        token.into()
+    } else {
+        format!("\"$(cat {})\"", quoted_path(&folder.join(TOKEN_FILE)))
+    };
+    match secrets::mask_line(command) {
+        Some(masked) => {
+            let whole = quoted_path(&folder.join(FILE));
+            format!("{masked} --token {token}  # {whole} has it without ***")
+        }
+        None => format!("{command} --token {token}"),
     }
+}
+
+fn quoted_path(path: &Path) -> String {
+    quoted(&std::path::absolute(path).unwrap_or_else(|_| path.into()).to_string_lossy())
 }

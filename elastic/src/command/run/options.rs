@@ -29,6 +29,9 @@ use crate::{
     },
 };
 
+/// Gives a worker the script's arguments, which the job's configuration lacks.
+const ARGUMENTS: &str = "ELASTIC_SCRIPT_ARGUMENTS";
+
 pub(super) fn options(args: &RunArgs, resolved: &Resolved) -> Result<(Options, Option<Size>)> {
     // Only the built-in engine needs the stored `job.revision`, so other jobs skip the slow bucket.
     let mut config = match has_own_reader(&resolved.config) {
@@ -77,7 +80,9 @@ pub(super) fn options(args: &RunArgs, resolved: &Resolved) -> Result<(Options, O
     }
     let worker = worker_program(&config)?;
     let timeouts = config.timeouts()?;
-    let console = if config.is_script() { script::share_console()? } else { Vec::new() };
+    let mut for_script = if config.is_script() { script::share_console()? } else { Vec::new() };
+    for_script
+        .extend(config.is_script().then(|| (ARGUMENTS.into(), config.job.script_args.clone())));
     let options = Options {
         node,
         dump_folder: absolute(Path::new(&config.job.dump_folder))?,
@@ -97,7 +102,7 @@ pub(super) fn options(args: &RunArgs, resolved: &Resolved) -> Result<(Options, O
         slots: config.elastic.nproc_per_node,
         proposal: proposal(&config)?,
         worker,
-        worker_environment: worker_environment().into_iter().chain(console).collect(),
+        worker_environment: worker_environment().into_iter().chain(for_script).collect(),
         timeouts,
         difference,
         adopt,
@@ -125,9 +130,20 @@ fn worker_environment() -> Vec<(String, String)> {
         .collect()
 }
 
+/// The configuration that is replicated and stored. It lacks the user's command lines, which may
+/// hold secrets, and which each node has for itself.
+fn shared(config: &Config) -> Config {
+    let mut shared = config.clone();
+    shared.checkpoint.command = config.checkpoint.command.as_ref().map(|_| "***".into());
+    if !config.is_trainer_script() {
+        shared.job.script_args.clear();
+    }
+    shared
+}
+
 pub(super) fn proposal(config: &Config) -> Result<Proposal> {
     Ok(Proposal {
-        config: serde_json::to_string(config)?,
+        config: serde_json::to_string(&shared(config))?,
         config_digest: config.digest(),
         seed: config.training.seed,
         min_nodes: config.elastic.min_nodes,

@@ -25,6 +25,8 @@ use crate::{
 
 /// This key never counts as a change: a script recomputes it, and reports differences itself.
 const FACTS: &str = "job.script_facts";
+/// The start of the fact with the digests of a script's arguments.
+const ARGUMENTS: &str = "arguments=";
 
 #[derive(Clone)]
 pub(super) struct Restart {
@@ -183,6 +185,9 @@ impl Restart {
             }
         }
         self.check_same_job(previous, &job)?;
+        if previous.checkpoint.is_some() {
+            keep_facts(&mut wanted, &job);
+        }
         if let Some(divergence) = previous.divergence.filter(|_| wanted.may_roll_back()) {
             // Skip the batches from the checkpoint up to the step at which the job diverged.
             let from = previous.checkpoint.unwrap_or_default().0;
@@ -244,7 +249,14 @@ impl Policy for Restart {
 
     fn differs(&self, previous: &Previous) -> bool {
         let Ok(job) = serde_json::from_str(&previous.config) else { return false };
-        let wanted = self.wanted(&job);
+        let mut wanted = self.wanted(&job);
+        // A job of 0.6.0 has no such fact, and gets it with its next change.
+        if let (Some(own), Some(old)) = (&mut wanted.job.script_facts, &job.job.script_facts)
+            && !old.contains(ARGUMENTS)
+        {
+            *own =
+                Vec::from_iter(own.split("; ").filter(|it| !it.starts_with(ARGUMENTS))).join("; ");
+        }
         let differs = match previous.finished {
             // In a finished job, only these changes matter.
             Some(step) => {
@@ -284,6 +296,18 @@ impl Policy for Restart {
 /// The last step that a job was configured with. A script may have `finished` before it.
 fn planned_end(job: &Config, finished: Step) -> Step {
     if job.is_script() { job.last_step() } else { finished }
+}
+
+/// Keeps a job's seed, and its arguments unless they may change. This node's script may have run
+/// without knowing the job: before that existed, or under a `--fresh` that has taken effect already.
+fn keep_facts(wanted: &mut Config, job: &Config) {
+    let (Some(own), Some(old)) = (&wanted.job.script_facts, &job.job.script_facts) else { return };
+    let keeps_arguments = !wanted.job.reconfigure && old.contains(ARGUMENTS);
+    let is_kept =
+        |fact: &&str| fact.starts_with("seed=") || keeps_arguments && fact.starts_with(ARGUMENTS);
+    let facts =
+        own.split("; ").filter(|fact| !is_kept(fact)).chain(old.split("; ").filter(is_kept));
+    wanted.job.script_facts = Some(Vec::from_iter(facts).join("; "));
 }
 
 /// Whether a script asks to continue after the early stop that finished its job.

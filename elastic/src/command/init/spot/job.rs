@@ -45,6 +45,7 @@ impl Job {
         let file = args.job.clone().unwrap_or_default();
         let keys = args.keys();
         let config = read(&file, &keys)?;
+        check_no_secret(&config)?;
         let cloud = check(args, &config, Keys(&keys))?;
         let mut keys = Keys(&keys).filter(|key| key != "elastic.device");
         if config.elastic.preemption_notice.is_none() {
@@ -232,6 +233,19 @@ fn check(args: &SpotArgs, config: &Config, given: Keys) -> Result<&'static str> 
         bail!("{}", problems.join("\n"));
     }
     Ok(cloud)
+}
+
+/// The fleet's bucket keeps `run.sh` and the job file.
+fn check_no_secret(config: &Config) -> Result<()> {
+    let lines = [Some(&config.job.script_args), config.checkpoint.command.as_ref()];
+    match lines.into_iter().flatten().find_map(|line| common::secrets::mask_line(line)) {
+        Some(masked) => bail!(
+            "the fleet's bucket would keep the secret in `{masked}`: read it from an environment \
+             variable, and name that with --secret. For the Hugging Face hub, leave the argument \
+             out, and add --secret HF_TOKEN"
+        ),
+        None => Ok(()),
+    }
 }
 
 /// The keys as the user wrote them, before a hub model is replaced by this machine's cache.
