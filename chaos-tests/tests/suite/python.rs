@@ -39,6 +39,11 @@ fn gpu_check() {
 }
 
 #[test]
+fn identity() {
+    pytest(&["test_identity.py"]);
+}
+
+#[test]
 fn stored_jobs() {
     pytest(&["test_stored_jobs.py"]);
 }

@@ -217,12 +217,11 @@ def test_several_optimizers_follow_a_plain_loop() -> None:
 
 def test_code_without_its_usual_effect_is_named(capsys: Any) -> None:
     model = nn.Linear(2, 1)
-    torch.manual_seed(3)
     fit(model=model, optimizer=torch.optim.SGD([model.bias]))
     fit(data=Counter(50, 1), collate_fn=lambda rows: torch.ones(2), global_batch_size=16, steps=1)
     warnings = capsys.readouterr().err
     assert "1 shards for 8 micro-batches" in warnings
-    assert "no optimizer of fit has weight" in warnings and "pass seed=3" in warnings
+    assert "no optimizer of fit has weight" in warnings
 
 
 def batches_of(**changes: Any) -> list[list[Any]]:

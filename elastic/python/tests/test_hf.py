@@ -17,7 +17,11 @@ TRAINER = SCRIPTS / "trainer.py"
 
 
 def job(nodes: int, *faults: str, head: str = "tied", flags: str = "", **changes: Any) -> Process:
-    script = [TRAINER, "--", head, json.dumps(changes), *faults]
+    # A restart may change these as flags of their own.
+    free = [
+        f"--{it}={json.dumps(changes.pop(it))}" for it in ("max_steps", "resume") if it in changes
+    ]
+    script = [TRAINER, "--", head, json.dumps(changes), *faults, *free]
     return run(nodes, f"--min-nodes={nodes}", *flags.split(), *script)
 
 
@@ -116,7 +120,7 @@ def test_campaign_a_job_starts_from_a_folder_and_continues_after_a_stop() -> Non
     shutil.copytree("quiet/checkpoint-3", "out/checkpoint-3")
     settings: Any = {"head": "classifier", "resume": True, "save_total_limit": 1}
     assert "ended at 7" in job(2, "stop-7", **settings).finish()
-    output = job(1, **settings).finish()
+    output = job(1, flags="--job.reconfigure", **settings).finish()
     assert "ended at 8" in output and weights(output) == digest
 
 

@@ -18,7 +18,8 @@ OPTIMIZER = SCRIPTS / "optimizer.py"
 
 
 def job(*arguments, nodes=1, flags=(), script=AVERAGES, code=0):
-    flags = [f"--min-nodes={nodes}", "--metrics.log_freq=1", *flags]
+    # A restart's arguments may leave out a kill, or add a cure.
+    flags = [f"--min-nodes={nodes}", "--metrics.log_freq=1", "--job.reconfigure", *flags]
     return run(nodes, *flags, script, "--", *arguments).finish(code)
 
 

@@ -34,7 +34,8 @@ def train(parts: dict[str, str], noise: int, steps: int, code: int = 0, nodes: i
     """Each run has the job's checkpoints, but none of the script's files."""
     shutil.rmtree("out", ignore_errors=True)
     Path("train.py").write_text(SCRIPT.format(**parts))
-    return run(nodes, f"--min-nodes={nodes}", "train.py", "--", noise, steps).finish(code)
+    flags = [f"--min-nodes={nodes}", "--job.reconfigure"]  # The noise may change.
+    return run(nodes, *flags, "train.py", "--", noise, steps).finish(code)
 
 
 def test_a_list_of_lost_files_restarts_the_worker_once() -> None:
@@ -50,7 +51,7 @@ def test_a_list_of_lost_files_restarts_the_worker_once() -> None:
 def test_a_stored_job_keeps_its_initial_values_and_its_stale_names() -> None:
     """The fixture is the checkpoint folder of the test above. Never record it again."""
     shutil.unpack_archive(ROOT / "chaos-tests/released/steps-stale.tar.gz")
-    output = run(1, "--min-nodes=1", "train.py", "--", 16, 7).finish()
+    output = run(1, "--min-nodes=1", "--job.reconfigure", "train.py", "--", 16, 7).finish()
     assert "variables: noise. No longer saved: kept\n" in output
     assert "sets noise to 16.0, and an earlier run to 64.0" in output
     assert not warnings_in(output) and "result 0.5 2" in output

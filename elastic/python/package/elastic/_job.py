@@ -103,7 +103,7 @@ class Job:
             keys[frozen.KEY] = json.dumps(bool(self.save_frozen_weights))
         callbacks = Callbacks(*(getattr(self, field.name) for field in fields(Callbacks)))
         if not (run and run.worker):
-            check_script(model, optimizer, seed)
+            check_script(model, optimizer)
         set_script_seed(None if seed is None else integer("seed", seed, least=0))
 
         model.train()

@@ -3,6 +3,7 @@
 import hashlib
 import os
 import random
+import re
 import sys
 from typing import Any
 
@@ -15,6 +16,11 @@ from ._base import flash_attention
 
 # The `seed` argument of `fit`. `derive_seed` combines it with `training.seed`.
 script_seed: int | None = None
+# The job's `torch.manual_seed`, which stands in for that argument. Only the founder's counts, so it
+# is a fact, and must not change the fingerprint: a script may seed with the time.
+adopted_seed: int | None = None
+# The purposes of the random numbers in the data's fingerprint.
+FINGERPRINT = [("fingerprint",), ("head",)]
 
 
 def warn(text: str) -> None:
@@ -58,8 +64,31 @@ def check_stream(where: torch.device, action: str) -> None:
 
 
 def set_script_seed(seed: int | None) -> None:
-    global script_seed
-    script_seed = seed
+    global script_seed, adopted_seed
+    run, stored, manual = launch.current, continued_job(), manual_seed()
+    # A worker counts every setting of `training` as an override.
+    is_chosen = seed is not None or not run or "training.seed" in run.overrides
+    # `elastic.Accelerator` of 0.6.0 passed the manual seed as the argument.
+    if seed is None and stored and (label := re.search(r", seed (\d+)(;|$)", stored.fingerprint)):
+        seed = int(label[1])
+    script_seed, adopted_seed = seed, job_seed()
+    if not is_chosen and manual not in (None, seed, adopted_seed):
+        warn(
+            f"torch.manual_seed({manual}) does not change the order of samples or dropout in a "
+            "job that has begun: add --fresh to start another"
+        )
+
+
+def continued_job() -> launch.Stored | None:
+    run = launch.current
+    return run.stored if run and run.stored and (run.worker or run.stored.has_trained) else None
+
+
+def job_seed() -> int | None:
+    """The manual seed of the job's founder, unless `training.seed` is set. 0.6.0 stored none."""
+    if stored := continued_job():
+        return int(stored.facts["seed"]) if "seed" in stored.facts else None
+    return None if launch.current and "training.seed" in launch.current.overrides else manual_seed()
 
 
 def seed_label() -> str:
@@ -67,13 +96,14 @@ def seed_label() -> str:
 
 
 def derive_seed(*purpose: object) -> int:
-    purpose = purpose if script_seed is None else (*purpose, "seed", script_seed)
+    seed = adopted_seed if script_seed is None and purpose not in FINGERPRINT else script_seed
+    purpose = purpose if seed is None else (*purpose, "seed", seed)
     key = repr((setting("training.seed", native.DEFAULT_SEED), *purpose))
     return int.from_bytes(hashlib.sha256(key.encode()).digest()[:8], "little")
 
 
 def order_seed() -> int | None:
-    return None if script_seed is None else derive_seed("order")
+    return None if script_seed is None and adopted_seed is None else derive_seed("order")
 
 
 def manual_seed() -> int | None:
@@ -101,6 +131,11 @@ def prepare_process() -> None:
         torch.set_num_threads(1)
     if device().type == "cuda":
         torch.cuda.set_device(device())
-    if (seed := manual_seed()) is not None and not (launch.current and launch.current.worker):
+    if (seed := manual_seed()) is not None and job_seed() is not None:
+        # The script may not have seeded these, and all workers must agree.
+        random.seed(seed)
+        np.random.seed(seed)
+        return
+    if seed is not None and not (launch.current and launch.current.worker):
         warn(f"`import elastic` replaces torch.manual_seed({seed}): import it before seeding")
     reseed("initialization")

@@ -19,6 +19,8 @@ sys.path.append(str(Path(__file__).parents[1]))
 import differential  # noqa: E402
 
 head, changes, faults = sys.argv[1], json.loads(sys.argv[2]), sys.argv[3:]
+flags = (word[2:].split("=") for word in faults if word.startswith("--"))
+changes |= {name: json.loads(value) for name, value in flags}
 resume, scale = changes.pop("resume", None), changes.pop("scale", 1)
 devices, streams = changes.pop("devices", 1), changes.pop("streams", False)
 

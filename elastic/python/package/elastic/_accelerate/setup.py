@@ -15,7 +15,7 @@ from .._base.tensors import tensors_in
 from .._data.sampled import STOCK_ORDER, sampler_of
 from .._job import Job, overridden
 from .._model.state import OPTIONAL
-from .._process import device, manual_seed, warn
+from .._process import device, warn
 from .._state.reports import STATEFUL
 from .._training.identity import schedule_of
 from .._training.script import Script
@@ -68,7 +68,6 @@ def build(driver: "Driver") -> tuple[Script, dict[str, str]]:
         local_batch_size=data.batch_size,
         max_norm=accelerator.max_norm,
         num_workers=data.num_workers,
-        seed=manual_seed(),
         shard=accelerator.shard,
         dtype=torch.bfloat16 if is_bfloat16 else None,
         units=units_of(model, accelerator.units),

@@ -14,7 +14,7 @@ from .._data.batches import Samples
 from .._data.streams import Streams
 from .._model.optimizers import members
 from .._model.restorable import Effect
-from .._process import check_stream, device, manual_seed, warn
+from .._process import check_stream, device, warn
 from .script import Script
 
 WRAPPERS = {"DataParallel", "DistributedDataParallel", "FullyShardedDataParallel", "FSDPModule"}
@@ -102,7 +102,7 @@ def check_replica(replica: Script) -> None:
         )
 
 
-def check_script(model: nn.Module, optimizer: torch.optim.Optimizer, seed: int | None) -> None:
+def check_script(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     """Warns of code before `fit` that does not do what it would in a plain loop."""
     owned = {p for group in optimizer.param_groups for p in group["params"]}
     left = [name for name, p in model.named_parameters() if p.requires_grad and p not in owned]
@@ -112,12 +112,6 @@ def check_script(model: nn.Module, optimizer: torch.optim.Optimizer, seed: int |
             "list of all optimizers, or set requires_grad=False"
         )
     run = launch.current
-    is_seeded = seed is not None or (run and "training.seed" in run.overrides)
-    if (manual := manual_seed()) is not None and not is_seeded:
-        warn(
-            f"torch.manual_seed({manual}) does not change the order of samples or dropout: "
-            f"pass seed={manual} to fit"
-        )
     paths = [
         str(path).removeprefix(run.home + os.sep)
         for path, event in (run.overwrites.items() if run else ())
