@@ -279,7 +279,11 @@ ADAPTERS = {
     ),
     "biases": (WRAP.format(f"{LORA}, bias='all', modules_to_save=['norm', 'lm_head']"), ""),
     "embedding": (WRAP.format("LoraConfig(target_modules=['embed_tokens', 'lm_head']"), ""),
-    "resized": ("model.resize_token_embeddings(272)\n" + WRAP.format(LORA), ""),
+    "resized": (
+        "tokenizer = transformers.AutoTokenizer.from_pretrained('model')\n"
+        "model.resize_token_embeddings(272)\n" + WRAP.format(LORA),
+        "",
+    ),
     "ia3": (WRAP.format("IA3Config(target_modules=['c_fc'], feedforward_modules=[]"), "peft_type"),
     "prompt": (WRAP.format("PromptTuningConfig(num_virtual_tokens=3"), "peft_type"),
     "unfrozen": (
@@ -298,7 +302,11 @@ def test_campaign_any_peft_script_gives_its_adapter(name, shard):
     published = type(write_other_model("starcoder2", tie_word_embeddings=False))
     Path("train.py").write_text(PEFT_SCRIPT.format(setup=setup, shard=shard))
     said = run(1, "train.py").finish()
-    assert "elastic ckpt to-peft outputs/checkpoint adapter" in said
+    assert ("elastic ckpt to-peft outputs/checkpoint adapter" in said) == (name != "unfrozen")
+    if name == "unfrozen":
+        assert "model.norm.bias" in elastic("ckpt to-peft outputs adapter", 1)
+        assert refusal in elastic("ckpt to-hf outputs merged", 1)
+        return
     elastic("ckpt to-peft outputs adapter")
     own, exported = tensors("own"), tensors("adapter")
     # PEFT also saves the frozen weights of an embedding that has an adapter.
@@ -603,18 +611,22 @@ torch.save(model.state_dict(), "out/model.pt")
 """
 
 
-def test_campaign_a_dry_run_leaves_the_users_model_alone():
+def test_campaign_a_dry_run_leaves_the_users_model_alone(cold):
     Path("train.py").write_text(SAVES)
     Path("out").mkdir()
     (model := Path("out/model.pt")).write_text("trained")
     refusal = f"would overwrite or remove {model.absolute()}"
     for line in ("run train.py --print-config -- --cleans", "chaos train.py -- --cleans"):
         assert refusal in elastic(line, 2)
-    line = "chaos train.py --nodes 2 --faults kill-worker --checkpoint.command 'touch published'"
-    said = Process(ELASTIC, *shlex.split(line))
-    said.until(lambda: said.child.poll() is not None)
-    assert refusal in said.output() and model.read_text() == "trained"
+
+    def rehearse():
+        flags = "--nodes 2 --faults kill-worker --checkpoint.command 'touch published'"
+        job = Process(ELASTIC, "chaos", "train.py", *shlex.split(flags))
+        job.until(lambda: job.child.poll() is not None)
+        return job.output()
+
+    assert refusal in rehearse() and model.read_text() == "trained"
     model.unlink()
     for _ in range(2):  # The model of a dry run is not the user's.
-        elastic(line)
+        assert "pass    TRAJ-1" in rehearse()
     assert not Path("published").exists()

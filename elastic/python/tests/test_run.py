@@ -271,5 +271,6 @@ def test_campaign_examples_keep_their_bits(example: str) -> None:
     part = 1 if example == "compiled.py" else 4
     Path(example).write_text(re.sub(steps, lambda it: f"{it[1]}{int(it[2]) // part}", source))
     quiet = Process(PYTHON, example).finish()
+    shutil.rmtree("outputs", ignore_errors=True)  # A dry run overwrites no model.
     assert weights(chaos("--duration=1h", Path(example).absolute())[1]) == weights(quiet)
     assert "hidden state" not in quiet

@@ -20,7 +20,7 @@ from types import FrameType, FunctionType, ModuleType
 from typing import Any, NoReturn, TextIO
 from urllib.parse import unquote
 
-from _elastic import console, files, native
+from _elastic import console, files, native, results
 
 DEFINITIONS = (type, FunctionType, ModuleType)
 # The most characters of an exception's message that its summary keeps.
@@ -175,13 +175,13 @@ def run_script(launch: Launch) -> str | None:
     launch.source = Path(script).read_bytes()
     main = sys.modules["__main__"] = ModuleType("__main__")
     main.__file__ = launch.path
+    results.protect_models(launch)
     gc.set_threshold(SETUP_THRESHOLD)
     try:
         exec(compile(launch.source, launch.path, "exec", dont_inherit=True), vars(main))
         if launch.is_finetune and launch.checkpoint_folder() is None:
             # The job is not finished yet, so another rank repeats this if the node is lost.
-            seconds = launch.config["elastic"].get("storage_timeout_s")
-            native.upload(main.args.out_dir, launch["checkpoint.folder"], "final", seconds)
+            results.transfer(launch, main.args.out_dir, launch["checkpoint.folder"], "final")
             shutil.rmtree(main.args.out_dir)
     except SystemExit as exit:
         if exit.code in (0, None):
@@ -296,6 +296,8 @@ def conclude(launch: Launch, failure: str | None) -> None:
                 del names[name]
         gc.collect()
         files.complete()
+        if not failure:
+            results.upload_outputs(launch)
     except Exception as error:
         traceback.print_exc()
         failure = failure or summarize(error)

@@ -67,7 +67,7 @@ def upload_outputs(run: "Launch") -> None:
 def written(folder: Path, dump: Path) -> Iterator[Path]:
     """The new files below `folder`, which may be the working directory or the job's `dump`."""
     for path in folder.iterdir() if folder.is_dir() else ():
-        is_other = path.name in PRIVATE or re.fullmatch(r"\..*|checkpoint-\d+", path.name)
+        is_other = path.name in PRIVATE or re.fullmatch(r"\..*|.*\.log|checkpoint-\d+", path.name)
         if is_other or path.is_symlink() or path == dump:
             continue
         if folder == dump and (path.is_dir() or path.name == "token"):
@@ -80,6 +80,11 @@ def written(folder: Path, dump: Path) -> Iterator[Path]:
 
 def protect_models(run: "Launch") -> None:
     """Raises before a dry run replaces, moves or removes a model that no dry run has written."""
+    # `--print-config` and `elastic chaos` describe a job with the same request as a real start.
+    parent = Path(f"/proc/{os.getppid()}/cmdline")
+    words = parent.read_bytes().split(b"\0") if parent.exists() and not run.worker else []
+    if not (run.is_dry_run or CHAOS or words[1:2] == [b"chaos"] or b"--print-config" in words):
+        return
     jobs = Path(CHAOS).parent if CHAOS else Path(run.home, run["job.dump_folder"])
     began = Path(CHAOS, "job.toml").stat().st_mtime if CHAOS else STARTED
 
