@@ -25,7 +25,12 @@ fn ckpt_1_a_full_disk_loses_no_checkpoint_on_a_real_disk() {
     let expected = &Run::reference(large_saves("large-quiet"), LIMIT);
     // What the run holds beside its checkpoints is on the usual disk.
     let run = Run::prepare(large_saves("full-tmpfs"));
-    let further = ["--standalone=1", "--min-nodes=1", "--elastic.storage_timeout_s=1"];
+    let further = [
+        "--standalone=1",
+        "--min-nodes=1",
+        "--elastic.storage_timeout_s=1",
+        "--checkpoint.keep_latest_k=10",
+    ];
     let summary = run.folder().join("summary.json");
     let mut arguments = bad_input::command(&run.setup, run.folder(), dataset(), &further);
     arguments.extend(["--summary".into(), summary.display().to_string()]);

@@ -55,8 +55,9 @@ impl Config {
 
     /// Says if the warmup leaves no room for the decay. Call it once the epochs have become steps.
     pub fn schedule_note(&self) -> Option<String> {
-        let (warmup, steps) = (self.lr_scheduler.warmup_steps, self.last_step().0);
-        let (ratio, total) = (self.lr_scheduler.decay_ratio.unwrap_or(0.0), self.schedule_steps());
+        let (keys, ends) = (&self.lr_scheduler, [self.last_step().0, self.schedule_steps()]);
+        let [steps, total] = ends.map(|end| end.saturating_sub(keys.start_step));
+        let (warmup, ratio) = (keys.warmup_steps, keys.decay_ratio.unwrap_or(0.0));
         let effect = match total.saturating_sub(warmup) {
             _ if self.is_script() || steps == 0 => return None,
             _ if warmup >= steps => {

@@ -338,10 +338,10 @@ fn only_config_file_has_torchtitans_batch_and_defaults() {
     let torchtitan = |text: &str| load(Some("--job.config-file"), text);
     assert_eq!(facts(&load(None, text).unwrap()), "-1 12 float32 none true");
     let theirs = torchtitan(text).unwrap();
-    assert_eq!(facts(&theirs), "48 3 bfloat16 zero3 false");
+    assert_eq!(facts(&theirs), "48 3 bfloat16 zero3 true");
     assert_eq!(load(None, &theirs.print()).unwrap().config, theirs.config);
     let without_fsdp = torchtitan(&format!("{text}\ndata_parallel_shard_degree = 1")).unwrap();
-    assert_eq!(facts(&without_fsdp), "12 3 float32 none false");
+    assert_eq!(facts(&without_fsdp), "12 3 float32 none true");
     let uneven = torchtitan(&text.replace("12", "8")).unwrap_err().to_string();
     assert!(uneven.contains("= 8 is not a multiple of"), "{uneven}");
 }

@@ -132,7 +132,7 @@ fn set_batch(resolved: &mut Resolved, microbatch: u32, context: Context) -> Resu
             let unit = u64::from(microbatch) * u64::from(config.expert_batches());
             let continued = if continues { start.batch(config) } else { None };
             let continued = continued.filter(|batch| batch.is_multiple_of(unit));
-            if continues && continued.is_none() {
+            if context.trains && continues && continued.is_none() && job.is_none() {
                 bail!(Start::UNKNOWN_BATCH);
             }
             let warning = continued.and_then(|_| start.batch_warning(config));

@@ -119,7 +119,7 @@ impl Resolved {
             }
         }
         if let Some(why) = self.config.exclusion_note() {
-            ensure!(self.start().resumed_job().is_some(), "{why}; otherwise remove those parts");
+            ensure!(self.start().own_job().is_some(), "{why}; otherwise remove those parts");
         }
         // For the same reason, default values are exempt.
         let (config, default) = (&self.config, Config::default());

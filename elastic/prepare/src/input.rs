@@ -1,6 +1,7 @@
 //! Expands files, folders, patterns and URLs into a list of inputs. None is kept open.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     io::{self, BufReader, Read},
     os::unix::fs::MetadataExt,
@@ -66,10 +67,15 @@ pub(super) fn list(arguments: &[PathBuf], out: &Path, reader: Reader) -> Result<
             assign_splits(Vec::from_iter(&mut listing.inputs[first..]), |path| path);
         }
     }
-    // The shell may have expanded a pattern. The folders of separate arguments say nothing.
+    // The shell may have expanded a pattern. The folders of unrelated paths say nothing.
     if arguments.len() > 1 {
+        let roots = BTreeSet::from_iter(arguments.iter().map(|path| path.ancestors().nth(2)));
+        let judged: fn(&Path) -> &Path = match roots.len() {
+            1 => |path| path,
+            _ => |path| path.file_name().map_or(path, Path::new),
+        };
         let unassigned = listing.inputs.iter_mut().filter(|input| input.split.is_none());
-        assign_splits(unassigned.collect(), |path| path.file_name().map_or(path, Path::new));
+        assign_splits(unassigned.collect(), judged);
     }
     let is_misnamed = |input: &&Input| input.split.is_none() && splits::has_keyword(&input.path);
     listing.evaluation = listing.inputs.iter().find(is_misnamed).map(|input| input.path.clone());
@@ -168,8 +174,8 @@ impl Listing {
             if !hub::datasets::are_one_split(&Vec::from_iter(names), &text) {
                 return Err(Error::input(
                     card,
-                    "divides the files beside it into configurations or splits, which would be \
-                     trained on together: name the files to train on with a pattern or a subfolder",
+                    "does not list all the files beside it in one configuration and split: \
+                     name the files to train on with a pattern or a subfolder",
                 ));
             }
         }

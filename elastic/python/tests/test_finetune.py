@@ -252,7 +252,7 @@ def test_campaign_a_job_stays_on_its_commit_of_a_hub_model(monkeypatch, rank):
         write_other_model("olmo2", f"{repository}/snapshots/{commit}", num_hidden_layers=steps)
         (repository / "refs/main").write_text(commit)
         line = f"finetune some/model --data data.jsonl --out_dir out --lora_r {rank}"
-        said = elastic(f"{line} --train.max_steps {steps}")
+        said = elastic(f"{line} --train.max_steps {steps} --job.reconfigure")
         assert result(said)[0] == steps
     if rank:
         config = json.loads((result_folder(said) / "adapter_config.json").read_text())

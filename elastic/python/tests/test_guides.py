@@ -133,8 +133,8 @@ def test_a_dataset_on_the_hub_trains_like_its_files(hub: pytest.MonkeyPatch) -> 
     assert "40 records" in elastic(f"{tune} some/parts#b --print-examples")
     said = elastic(f"{tune} some/plain", 2)
     assert "lacks the files of this path" in said and "--repo-type dataset some/plain" in said, said
-    said = elastic(f"{tune} hub/datasets/some/parts --print-examples")
-    assert "configurations and splits in hub/datasets/some/parts/README.md are ignored" in said
+    said = elastic(f"{tune} hub/datasets/some/parts --print-examples", 2)
+    assert "parts/README.md does not list all the files beside it in one configuration" in said
 
 
 def test_a_model_of_litgpt_brings_its_tokenizer() -> None:

@@ -193,6 +193,8 @@ pub fn finetune_keys(
         }
         bail!("--{flag} is not supported: {}", super::flag_advice(flag, true, &[]));
     }
+    let unused = import.theirs.keys().filter(|key| is_full && key.starts_with("lora_")).cloned();
+    Vec::from_iter(unused).iter().for_each(|key| import.skip(key, "all weights are trained"));
     flags.finish(import)
 }
 

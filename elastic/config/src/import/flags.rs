@@ -14,6 +14,13 @@ use crate::{
 /// Flags whose value is text, whatever it looks like.
 const TEXT_FLAGS: &str = "checkpoint_dir initial_checkpoint_dir model_name out_dir tokenizer_dir";
 
+/// Doubts about LitGPT's settings that begin like this are settled if the user gives our key.
+const SETTLED: [(&str, &str); 3] = [
+    ("optimizer", "optimizer.name"),
+    ("train.epochs", "training.steps"),
+    ("train.lr_warmup_steps", "lr_scheduler.warmup_steps"),
+];
+
 pub(super) struct Flags<'a> {
     /// LitGPT's flags, as names and values.
     theirs: &'a [(String, String)],
@@ -123,6 +130,9 @@ impl<'a> Flags<'a> {
     /// Only a job that exists already may do without a setting that affects the result.
     pub(super) fn finish(&self, mut import: Import) -> Result<(Vec<String>, Vec<String>)> {
         import.skip_rest();
+        for (theirs, ours) in SETTLED {
+            import.doubts.retain(|doubt| !doubt.starts_with(theirs) || self.given(ours).is_none());
+        }
         let keys = import.ours.iter().filter(|(key, _)| self.given(key).is_none());
         let keys = Vec::from_iter(keys.map(argument));
         let is_stored = || {

@@ -150,7 +150,7 @@ fn optimizer(import: &mut Import) -> Result<()> {
                 name = known;
             }
         }
-        import.doubt(key, "AdamW is used instead");
+        import.doubt(key, "only AdamW, Adam and SGD are carried over");
     }
     // PyTorch's defaults.
     import.set("optimizer.name", name)?;

@@ -24,6 +24,9 @@ const REPORT_FILE: &str = ".report";
 /// Every data file of the repository, with the name of its link unless it is left out.
 const LIST: &str = ".files";
 
+/// An empty file, present if only a stored job may take these files.
+const DOUBTED: &str = ".doubted";
+
 pub(super) struct Links {
     /// The folder for this dataset path, with a subfolder for each commit.
     root: PathBuf,
@@ -63,6 +66,10 @@ impl Links {
         }
         let list = fs::read_to_string(self.folder().join(LIST)).unwrap_or_default();
         links >= list.lines().filter(|line| !line.starts_with("left out")).count()
+    }
+
+    pub(super) fn is_doubted(&self) -> bool {
+        self.folder().join(DOUBTED).exists()
     }
 
     /// Prints which files are used, and which are left out.
@@ -136,6 +143,9 @@ impl Links {
         left_out.retain(|path| !used.contains(path));
         list.extend(left_out.iter().map(|path| format!("left out\t{path}\n")));
         fs::write(folder.join(LIST), list.concat())?;
+        if !doubts.is_empty() {
+            fs::write(folder.join(DOUBTED), "")?;
+        }
 
         let count = counted(trained.len(), "file");
         let mut report =

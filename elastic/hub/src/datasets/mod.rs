@@ -165,7 +165,8 @@ fn pinned(pins: &[String], key: &str) -> Option<(String, Rules)> {
 
 /// The files for a new job: from the hub, or else those that were fetched last.
 fn newest(wanted: &Wanted, cache: &Path, path: &str, is_stored: bool) -> Result<Links> {
-    let cached = match Links::latest(cache, path, Rules::Current) {
+    let latest = Links::latest(cache, path, Rules::Current);
+    let cached = match latest.filter(|links| is_stored || !links.is_doubted()) {
         Some(links) if download::prefers_cached_datasets() => return Ok(links),
         cached => cached,
     };
@@ -240,7 +241,10 @@ fn current_selection(wanted: &Wanted, dataset: &Dataset) -> Result<(Vec<String>,
     let standalone = read_listed(dataset, &files, card::STANDALONE)?;
     let mut selection = select(wanted, &files, &readme, &standalone)?;
     let advice = "download its files, and give their folder";
-    selection.doubts.extend(warning.map(|partial| format!("{partial}: {advice}")));
+    let is_named = wanted.files.is_some_and(|name| files.iter().any(|file| file == name));
+    selection
+        .doubts
+        .extend(warning.filter(|_| !is_named).map(|partial| format!("{partial}: {advice}")));
     Ok((files, selection))
 }
 

@@ -245,7 +245,7 @@ fn a_fine_tune_is_planned_by_its_examples() {
     std::fs::write(&data, record(100).repeat(63) + &record(1000)).unwrap();
     let job = format!(
         "--gpu=H100 --gpus-per-node=8 --model.flavor=byte-1M --sft.enable=true --sft.packing=false \
-         --sft.prompt_style=plain --sft.val_split_fraction=0 --training.seq_len=1024 \
+         --sft.prompt_style=plain --sft.val_split_fraction=0 --training.seq_len=1024 --training.steps=10000 \
          --training.local_batch_size=1 --training.global_batch_size=8 --training.dataset_path={}",
         data.display()
     );

@@ -58,20 +58,34 @@ pub(super) fn with_derived_keys(job: &Config, mine: &Resolved) -> Config {
     job
 }
 
-/// Refuses a job that packing leaves so few `steps` for its `epochs` that it would hardly learn.
-pub(super) fn check_updates(config: &Config, epochs: f64, steps: u64) -> Result<()> {
-    let Config { sft, training, .. } = config;
-    if !sft.enable
-        || sft.examples_per_step.is_some()
-        || steps > training.steps
-        || steps >= FEW_STEPS
+/// Refuses a new fine-tune whose number of steps is neither given nor likely to be meant.
+pub(super) fn check_steps(
+    Resolved { config, origins, .. }: &Resolved,
+    start: &Start,
+) -> Result<()> {
+    if !config.sft.enable || start.earlier_job().is_some() || origins.contains_key("training.steps")
     {
         return Ok(());
     }
-    let batch = training.global_batch_size;
-    let unpacked = (epochs * examples(config).unwrap_or(0) as f64 / batch as f64).ceil();
+    let counts_examples = config.sft.examples_per_step.is_some();
+    match (examples(config), config.training.epochs) {
+        (Some(examples), None) => check_repeats(config, examples),
+        (Some(examples), Some(epochs))
+            if !counts_examples && !origins.contains_key("sft.packing") =>
+        {
+            check_updates(config, epochs * examples as f64)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Refuses a job that packing leaves so few steps for the `examples` of its epochs that it would
+/// hardly learn.
+fn check_updates(config: &Config, examples: f64) -> Result<()> {
+    let (steps, batch) = (config.training.steps, config.training.global_batch_size);
+    let unpacked = (examples / batch as f64).ceil();
     ensure!(
-        unpacked < FEWER_STEPS * steps as f64,
+        steps >= FEW_STEPS || unpacked < FEWER_STEPS * steps as f64,
         "the batch of {batch} counts packed sequences, so this job would make only {}. For \
          {unpacked} updates of {batch} examples, add --sft.examples_per_step {batch}. To keep the \
          batch, add --sft.packing",
@@ -81,9 +95,7 @@ pub(super) fn check_updates(config: &Config, epochs: f64, steps: u64) -> Result<
 }
 
 /// Refuses a fine-tune whose default number of steps would make it learn its examples by heart.
-pub(super) fn check_repeats(config: &Config, leeway: Leeway) -> Result<()> {
-    let Some(examples) = examples(config).filter(|_| config.sft.enable) else { return Ok(()) };
-    let examples = examples as u64 * leeway.sampling.map_or(1, |one_in| one_in.get());
+fn check_repeats(config: &Config, examples: u64) -> Result<()> {
     // A step has at least one example in each sequence.
     let sequences = config.micro_batches().unwrap_or(1) * config.micro_batch_size();
     let steps = config.last_step().0;
@@ -98,9 +110,9 @@ pub(super) fn check_repeats(config: &Config, leeway: Leeway) -> Result<()> {
 }
 
 /// The number of a fine-tune's prepared examples.
-fn examples(config: &Config) -> Option<usize> {
+fn examples(config: &Config) -> Option<u64> {
     let entries = mixture::parse(Path::new(&config.training.dataset_path)).ok()?;
-    entries.iter().map(|(_, path)| Some(Counts::of(path)?.examples)).sum()
+    entries.iter().map(|(_, path)| Some(Counts::of(path)?.examples as u64)).sum()
 }
 
 /// DATA-2: the batch of the checkpoint that a job without `training.global_batch_size` continues.

@@ -23,7 +23,7 @@ use prepare::{
 };
 
 use super::reader::Choice;
-use super::{batch, epochs::last_step, fitted};
+use super::{batch, epochs::last_step, fitted, schedule};
 use crate::{command::ExitError, console, exit::Exit, launch::role, tokenizer::Tokenizer};
 
 /// Prepares the data, and sets the keys that follow from it. `standalone` is that flag's value.
@@ -54,7 +54,8 @@ pub(super) fn prepare_for(
 ) -> Result<(), ExitError> {
     prepare_with(resolved, start, batch::leeway(resolved, standalone))?;
     fitted::apply(resolved, start, standalone.is_some());
-    Ok(())
+    batch::check_steps(resolved, start)?;
+    Ok(schedule::check_start(resolved, start)?)
 }
 
 pub(super) fn prepare_with(
@@ -73,22 +74,11 @@ pub(super) fn prepare_with(
     if is_first_start && let Some(note) = other_data_note(config, start) {
         console::err(&format!("elastic: note: {note}"));
     }
-    let is_new = start.earlier_job().is_none();
-    let Some(epochs) = config.training.epochs else {
-        let has_steps = origins.contains_key("training.steps");
-        return if is_new && !has_steps {
-            Ok(batch::check_repeats(config, leeway)?)
-        } else {
-            Ok(())
-        };
-    };
+    let Some(epochs) = config.training.epochs else { return Ok(()) };
     let corpus = open(config).map_err(unreadable)?;
     // An epoch of all records is as long as several of a sample.
     let passes = epochs * leeway.sampling.map_or(1.0, |one_in| one_in.get() as f64);
     let steps = last_step(config, passes, corpus.train.files(), start);
-    if is_new && !origins.contains_key("sft.packing") {
-        batch::check_updates(config, passes, steps)?;
-    }
     let training = &mut config.training;
     if steps > training.steps && !origins.contains_key("training.steps") {
         return Err(ExitError::usage(anyhow!(

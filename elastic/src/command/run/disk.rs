@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use common::print::bytes;
-use config::{Config, Resolved, Start};
+use common::print::{bytes, counted};
+use config::{Config, Resolved, Start, schema::Algorithm};
 use dcp::storage::is_url;
 use job::{Step, unstable::JobState};
 
@@ -12,9 +12,6 @@ const KEEP: &str = "checkpoint.keep_latest_k";
 
 /// The most that exist at once: the next one is complete before the older of two goes.
 pub(in crate::command) const RECOVERY_CHECKPOINTS: u64 = 3;
-
-/// Float32 weights, and two moments.
-const BYTES_PER_PARAMETER: u64 = 12;
 
 /// Refuses a new job that would fill its disk by the default number of checkpoints,
 /// and then could not save its result.
@@ -32,8 +29,9 @@ pub(super) fn check(resolved: &Resolved) -> Result<()> {
     let most = config.kept_checkpoints(config.saves_after(0));
     ensure!(
         most.saturating_mul(each) <= free || !matches!(resolved.start(), Start::New),
-        "the job would hold up to {most} checkpoints of about {} at once, but the disk of {} has \
+        "the job would hold up to {} of about {} at once, but the disk of {} has \
          {} free: choose another checkpoint.folder, or set {KEEP}, the number that it keeps",
+        counted(most as usize, "checkpoint"),
         bytes(each),
         folder.display(),
         bytes(free)
@@ -50,12 +48,16 @@ fn estimate(config: &Config) -> Option<u64> {
     }
     let model = config.trained_outline().ok().filter(|_| config.elastic.worker_bin.is_none())?;
     let own = model.parameters().into_iter().filter(|parameter| parameter.tied.is_none());
-    Some(BYTES_PER_PARAMETER * own.map(|it| it.shape.iter().product::<usize>() as u64).sum::<u64>())
+    let parameters = own.map(|it| it.shape.iter().product::<usize>() as u64).sum::<u64>();
+    // Float32 weights, with Adam's two moments or another optimizer's one.
+    let is_adam = matches!(config.optimizer.name, Algorithm::Adam | Algorithm::AdamW);
+    Some(parameters * if is_adam { 12 } else { 8 })
 }
 
 fn free_bytes(folder: &Path) -> Option<u64> {
     let disk = rustix::fs::statvfs(folder).ok()?;
-    Some(disk.f_bavail.saturating_mul(disk.f_frsize))
+    // A FUSE mount may report no size.
+    Some(if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
 }
 
 /// Call it when `step` has been committed. Returns `None` for a bucket, too.

@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeMap, fs, path::Path};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use common::error::describe;
 use config::{Config, RemoteWeights, Resolved, Start, import::RECIPE_ADVICE};
 use dcp::{
@@ -45,7 +45,7 @@ pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>> {
             })?;
             keep_assets(&config, assets::read(&folder.root().join(assets::FOLDER))?, folder)?;
             console::err(&format!("elastic: resuming from {path}"));
-            return Ok(Some(with_batch(commit, &config, &start)));
+            return with_batch(commit, &config, &start).map(Some);
         }
     }
     let keys = match &start {
@@ -59,29 +59,27 @@ pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>> {
     };
     let commit = copy(&keys, &path, folder)
         .with_context(|| format!("the job cannot start from {}", path.display()))?;
+    let commit = commit.map(|commit| with_batch(commit, &config, &start)).transpose()?;
     let step = commit.as_ref().map_or(0, |commit| commit.step);
     console::err(&format!("elastic: starting from {} at step {step}", path.display()));
-    Ok(commit.map(|commit| with_batch(commit, &config, &start)))
+    Ok(commit)
 }
 
 /// DATA-2: records the batch with which the job goes on from `commit`.
-fn with_batch(commit: Commit, config: &Config, start: &Start) -> Commit {
+fn with_batch(commit: Commit, config: &Config, start: &Start) -> Result<Commit> {
     let step = commit.step;
     if step == 0 {
-        return commit;
+        return Ok(commit);
     }
     let micro_batches = config.micro_batches().or_else(|| start.micro_batches(config));
-    if micro_batches.is_none() {
-        console::err(&format!(
-            "elastic: warning: training.global_batch_size is unset, so the steps after {step} get \
-             a batch for this job's ranks: set it to that of the run that is continued"
-        ));
-    } else if config.micro_batches().is_none()
+    // A script has a batch of its own.
+    ensure!(micro_batches.is_some() || config.is_script(), Start::UNKNOWN_BATCH);
+    if config.micro_batches().is_none()
         && let Some(warning) = start.batch_warning(config)
     {
         console::err(&format!("elastic: warning: {warning}"));
     }
-    Commit { micro_batches, ..commit }
+    Ok(Commit { micro_batches, ..commit })
 }
 
 /// Whether the job exists, and has not saved since it started from weights in a bucket.
@@ -501,8 +499,10 @@ fn same_model(json: &[u8], config: &Config) -> Result<()> {
         ));
         *rows = wanted as usize;
     }
-    if let Some(warning) = config.dropout_warning(&model) {
-        console::err(&format!("elastic: note: {warning}"));
+    if config.checkpoint.initial_load_in_hf
+        && let Some(why) = config.dropout_warning(&model)
+    {
+        bail!("{why}: add --model.disable_dropout to train without it");
     }
     let other = config::model_json::conflicts(&model, &config.description()?);
     if other.is_empty() {

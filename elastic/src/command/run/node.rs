@@ -76,6 +76,9 @@ fn check_machine(args: &RunArgs, config: &Config, options: &Options) -> Result<(
 /// Applies `--fresh`. The first node also downloads the weights, and tells the waiting nodes so.
 fn prepare_start(args: &RunArgs, resolved: &Resolved, options: &Options) -> Result<()> {
     let config = &resolved.config;
+    if options.founds && role().group().is_none() {
+        super::disk::check(resolved)?;
+    }
     if args.fresh {
         fresh::prepare_node(config, options)?;
     }
@@ -83,7 +86,6 @@ fn prepare_start(args: &RunArgs, resolved: &Resolved, options: &Options) -> Resu
         supervisor::report(Report::StartedFresh);
     }
     if options.founds {
-        super::disk::check(resolved)?;
         let download = || {
             initial::prefetch(config, || config::Start::read(config, false))?;
             super::fitted::check_head(resolved)?;

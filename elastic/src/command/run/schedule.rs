@@ -1,7 +1,7 @@
 //! Judges whether the learning rate of a restart is the one that the user means.
 
 use anyhow::{Result, ensure};
-use config::Config;
+use config::{Config, Resolved, Start};
 
 use super::dataset::has_own_reader;
 
@@ -20,6 +20,31 @@ pub(super) fn check_jump(wanted: &Config, job: &Config, step: u64) -> Result<()>
          steps instead of {}: add --job.reconfigure to continue with that rate",
         wanted.schedule_steps(),
         job.schedule_steps()
+    );
+    Ok(())
+}
+
+/// Refuses a schedule that begins too late. The one before it is not stored, so a return to its
+/// steps needs its settings.
+pub(super) fn check_start(
+    Resolved { config, origins, .. }: &Resolved,
+    start: &Start,
+) -> Result<()> {
+    let begun = config.lr_scheduler.start_step;
+    if begun == 0 {
+        return Ok(());
+    }
+    let is_before =
+        start.resumed_job().is_none() && start.position().is_some_and(|at| at.step < begun);
+    ensure!(
+        !is_before || origins.contains_key("lr_scheduler.start_step"),
+        "the job began a new learning-rate schedule at step {begun}, after this checkpoint: set \
+         lr_scheduler.start_step and lr_scheduler.warmup_steps to the values that it had then"
+    );
+    let total = config.schedule_steps();
+    ensure!(
+        begun < total,
+        "lr_scheduler.start_step = {begun}, but the schedule ends at step {total}"
     );
     Ok(())
 }

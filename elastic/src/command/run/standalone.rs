@@ -27,6 +27,7 @@ pub(super) fn run(args: &RunArgs, resolved: &Resolved, nodes: u32) -> Result<Exi
     let gpus = gpus::assign(args, config, &first, nodes, config.elastic.nproc_per_node)?;
     config.check_start(nodes, nodes).map_err(usage_error)?;
     dataset::check(config).map_err(|refusal| unfit::cannot_train(args, config, &first, refusal))?;
+    super::disk::check(resolved).map_err(usage_error)?;
     let resolved = &fitted::with_weights(resolved).map_err(usage_error)?;
     let config = &resolved.config;
 
