@@ -179,3 +179,10 @@ def test_campaign_a_classifier_logs_the_micro_batches_of_all_ranks_without_a_war
     output = run(2, "--min-nodes=2", "train.py").finish()
     assert result(output) == "result [0, 0, 1, 1, 2, 2, 3, 3]"
     assert not [one for one in warnings_in(output) if "differ slightly" not in one]
+
+
+def test_campaign_a_loss_with_hidden_state_is_refused_unless_results_may_vary():
+    script = SCRIPT.format(body="pass").replace("model(x).mean()", "model(x).mean() * next(calls)")
+    Path("train.py").write_text(f"calls = iter(range(1000)){script}")
+    assert "--elastic.reduction=fast" in run(1, "train.py", "--", 2).finish(2)
+    assert "hidden state" in run(1, "--elastic.reduction=fast", "train.py", "--", 2).finish()

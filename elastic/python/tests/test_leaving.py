@@ -155,7 +155,7 @@ import logging, sys, torch, elastic
 logging.basicConfig()
 model, total, losses, cyclic = torch.nn.Linear(1, 1), 0, [], {}
 cyclic["self"] = cyclic
-bank = torch.zeros(100_000)
+bank = torch.zeros(100_000).numpy()
 job = model, torch.optim.SGD(model.parameters()), torch.ones(8, 1), lambda model, x: model(x).mean()
 for step in elastic.steps(*job, steps=9, global_batch_size=2, local_batch_size=1):
     total += len(cyclic)

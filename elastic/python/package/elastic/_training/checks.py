@@ -95,11 +95,15 @@ def check_replica(replica: Script) -> None:
             raise TypeError(str(obstacle))
     forward = [replica.probe(index) for index in range(3)]
     if any(replica.probe(index) != forward[index] for index in (1, 0)):
-        warn(
-            "the same micro-batch gave two different gradients, so results will depend on "
-            "failures and on the number of nodes. The model, loss or dataset has hidden state "
-            "(a counter, a cache, its own random generator) or a nondeterministic kernel"
+        message = (
+            "the same micro-batch gave two different gradients, so results depend on failures and "
+            "on the number of nodes. The model, loss or dataset has hidden state (a counter, a "
+            "cache, its own random generator) or a nondeterministic kernel"
         )
+        run = launch.current
+        if run and not run.stored and run["elastic.reduction"] != "fast":
+            raise ValueError(f"{message}. To train anyway, add --elastic.reduction=fast")
+        warn(message)
 
 
 def check_script(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
