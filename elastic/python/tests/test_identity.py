@@ -173,3 +173,20 @@ def test_campaign_other_commands_write_no_secret():
         command = Process(ELASTIC, *line.split())
         command.until(lambda: command.child.poll() is not None)  # noqa: B023
     assert {path.name for path in files_with(SECRET)} == {"join-line", "resume-line"}
+
+
+def test_campaign_a_stored_job_keeps_its_seed_arguments_and_weights():
+    """The fixture has two steps with `torch.manual_seed(1)`. Never record it again."""
+    shutil.unpack_archive(ROOT / "chaos-tests/released/script-identity.tar.gz")
+    seed = {"SEED": "torch.manual_seed(1)"}
+    assert "other arguments (--smoothing)" in train("-- --smoothing 1", 2, **seed)
+    said = train("-- --smoothing 0", **seed)
+    assert "from step 2" in said and "warning" not in said
+
+
+def test_campaign_a_sharded_trainer_returns_to_a_checkpoint():
+    from test_hf import job
+
+    first = job(1).finish()
+    again = job(1, flags="--fresh --checkpoint.load_step=3").finish()
+    assert "at step 3" in again and weights(again) == weights(first)
