@@ -21,6 +21,7 @@ MOE = [
     "--model.num_experts=4",
     "--model.top_k=2",
     "--model.moe_inter_dim=16",
+    "--model.load_balance_coeff=0.001",
 ]
 # Number of nodes and arguments.
 LAYOUTS: dict[str, tuple[int, list[str]]] = {

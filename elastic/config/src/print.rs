@@ -60,7 +60,12 @@ impl Resolved {
             ("training", "seq_len") => config.sft.enable && (is_default || is_unset && is_context),
             ("lr_scheduler", "warmup_steps" | "start_step") => is_default,
             ("validation", "freq" | "steps") => is_default && config.validation.enable,
-            ("lora", "alpha") => is_default && config.checkpoint.initial_load_path.is_some(),
+            ("checkpoint", "keep_best") => {
+                return is_default && (config.validation.enable || config.is_script());
+            }
+            ("lora", "alpha" | "merge") => {
+                is_default && config.checkpoint.initial_load_path.is_some()
+            }
             ("model", "enable_weight_tying") => {
                 config.model.enable_weight_tying == Some(true)
                     && self.given.contains_key("model.pretrained")

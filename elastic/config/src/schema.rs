@@ -570,7 +570,7 @@ schema! {
         /// Number of checkpoints to keep; 0 keeps all.
         keep_latest_k: u32 = 10, Integers(0, 1 << 20), Job;
         /// Also keep the checkpoint with the lowest validation loss, among those whose step was
-        /// validated.
+        /// validated. If unset, a new job that validates does.
         keep_best: bool = JobSettings::DEFAULT.keep_best, Anything, Job later;
         /// Steps between checkpoints that are never deleted, and that keep_latest_k does not count.
         /// A multiple of interval.

@@ -102,7 +102,7 @@ pub(super) fn to_peft(
     let keys = &job.checkpoint;
     if let Some(start) = keys.initial_load_path.as_ref().filter(|_| !keys.initial_load_in_hf) {
         let earlier = newest(start.as_ref()).ok().and_then(|it| Config::recorded(it.parent()?));
-        if earlier.is_some_and(|earlier| !earlier.uses_lora()) {
+        if earlier.is_some_and(|it| !it.uses_lora() && !it.checkpoint.create_seed_checkpoint) {
             let why =
                 format!("the adapters are for the weights of {start}, which PEFT does not load");
             inexact.report(&path, &why, cure)?;

@@ -9,6 +9,7 @@ use anyhow::{Result, bail};
 use config::{Config, Resolved, Start};
 use datasets::TokenFile;
 use hub::{left_out, weights};
+use job::model::Moe;
 
 use super::{dataset, frozen, initial, schedule, validation};
 use crate::{console, launch::role};
@@ -112,11 +113,19 @@ fn fit_balance(config: &mut Config, start: &Start, earlier: Option<&Config>) {
         return;
     }
     let keys = &config.checkpoint;
-    let may_load_bias = !matches!(start, Start::New)
-        || keys.initial_load_path.is_some() && !keys.initial_load_in_hf;
+    let lacks_bias = || {
+        let source = dcp::Checkpoint::open(&config.initial_source().ok()??).ok()?;
+        Some(source.tensors().all(|it| !Moe::is_balance_bias(it.fqn)))
+    };
+    let may_load_bias = || {
+        !matches!(start, Start::New)
+            || keys.initial_load_path.is_some()
+                && !keys.initial_load_in_hf
+                && lacks_bias() != Some(true)
+    };
     let keeps_bias = match earlier {
         Some(job) => job.model.load_balance_coeff != Some(0.0),
-        None => may_load_bias || config.uses_lora() || config.model.aux_loss_coeff == Some(0.0),
+        None => may_load_bias() || config.uses_lora() || config.model.aux_loss_coeff == Some(0.0),
     };
     if !keeps_bias {
         let weight = earlier.map_or(Some(AUX_LOSS_COEFF), |job| job.model.aux_loss_coeff);
@@ -221,7 +230,8 @@ fn keep_model(Resolved { config, given, origins, .. }: &mut Resolved, job: &Conf
         && keys.last_save_in_hf
         && !given.contains_key("lora.merge")
     {
-        config.lora.merge = job.lora.merge || !job.uses_lora();
+        let has_trained = !job.uses_lora() && !job.checkpoint.create_seed_checkpoint;
+        config.lora.merge = job.lora.merge || has_trained;
     }
     if !config.uses_lora() || !job.uses_lora() {
         return;
