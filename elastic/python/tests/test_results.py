@@ -169,7 +169,7 @@ def check_answers(kind):
     line = f"{LINE} --lora_r 0 --train.save_interval 20"
     first = result_folder(elastic(f"{line} --train.max_steps 20"))
     shutil.copytree(first, "first")
-    said = elastic(f"{line} --train.max_steps 40")
+    said = elastic(f"{line} --train.max_steps 40 --job.reconfigure")
     kept = re.findall(r"the earlier result is kept in (\S+)", said) or [first]
     assert_same("first", kept[0])
     assert not tensors("first")["lm_head.weight"].equal(

@@ -147,21 +147,17 @@ fn fit_warmup(Resolved { config, origins, .. }: &mut Resolved, earlier: Option<&
 
 /// Keeps the `job`'s schedule, or begins another if that is spent when the finished job gets new data.
 fn fit_schedule_start(resolved: &mut Resolved, start: &Start, job: &Config) {
-    let begun = job.lr_scheduler.start_step;
-    let may_begin = job.sft.enable && resolved.config.job.reconfigure;
-    if resolved.origins.contains_key(START) || begun == 0 && !may_begin {
+    if resolved.origins.contains_key(START) {
         return;
     }
     let config = &mut resolved.config;
-    let Some(position) = start.position() else { return };
-    // A rollback may return to an earlier schedule.
-    let is_rolled_back = start.resumed_job().is_none() && position.step < begun;
-    config.lr_scheduler.start_step = if is_rolled_back { 0 } else { begun };
+    config.lr_scheduler.start_step = job.lr_scheduler.start_step;
+    let may_begin = job.sft.enable && config.job.reconfigure;
+    let Some(position) = may_begin.then(|| start.position()).flatten() else { return };
     let is_unread = |file: &TokenFile| {
         !position.datasets.contains_key(&file.fingerprint(config.training.seq_len.into()))
     };
-    if may_begin
-        && position.step >= job.training.steps
+    if position.step >= job.training.steps
         && schedule::is_spent(config, job, position.step)
         && dataset::open(config).is_ok_and(|corpus| corpus.train.files().iter().any(is_unread))
     {
