@@ -99,6 +99,7 @@ def is_opened(change: Change) -> bool:
 
 
 def is_cache(change: Change) -> bool:
-    """Whether the change replaces a missing value or `None` with an object, as a cache does."""
-    is_empty = change.old is ABSENT or change.old is None
-    return is_empty and type(change.new) not in SCALARS and not is_number(change.new)
+    """Whether a missing value or `None` has become an object, but no log: a list of floats."""
+    is_empty, new = change.old is ABSENT or change.old is None, change.new
+    is_log = type(new) is list and set(map(type, new)) == {float}
+    return is_empty and not (type(new) in SCALARS or is_number(new) or is_log)

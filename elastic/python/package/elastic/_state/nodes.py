@@ -171,9 +171,8 @@ class Node:
     # Whether the object is compared by a checksum, because the walk does not enter it.
     is_summarized = False
     checksum: tuple[int, int] | None = None
-    # Such an object's tensors, and their `probe`, which each walk compares.
-    weights: Sequence[Tensor] = ()
-    probe: object = None
+    weights: Sequence[Tensor] = ()  # The tensors of such an object.
+    probe: object = None  # Of those tensors. Each walk compares it.
     # Set once a large object is known to be unsavable. It is then not compared again.
     is_abandoned = False
 
