@@ -8,6 +8,7 @@ import pytest
 from commands import elastic, hub_double, result, write_model, write_records
 
 TUNE = "run --standalone 1 --model.pretrained model --sft.enable --training.dataset_path data.jsonl"
+TUNE += " --training.local_batch_size 1"
 BRANCH = "--checkpoint.initial_load_path old --checkpoint.initial_load_model_only=false"
 
 
@@ -19,7 +20,7 @@ def files(sandbox):
 
 
 def test_a_fine_tune_that_would_hardly_train_or_never_end_is_refused():
-    line = f"{TUNE} --training.global_batch_size 4 --print-config"
+    line = f"{TUNE} --training.global_batch_size 4 --training.seq_len 2048 --print-config"
     assert "training.epochs or training.steps" in elastic(line, 2)
     said = elastic(f"{line} --training.epochs 1", 2)
     assert "only 1 update. For 10 updates" in said
@@ -32,7 +33,7 @@ def test_new_data_gets_the_schedule_of_a_new_job_and_a_restart_keeps_it():
     line += "--training.seq_len 64 --training.epochs 1"
 
     def rates():
-        (log,) = Path("outputs").glob("**/metrics.jsonl")
+        log = Path("outputs/nodes/n1/metrics.jsonl")
         steps = [json.loads(row) for row in log.read_text().splitlines()]
         return [step["lr"] for step in steps if "lr" in step]
 
@@ -76,8 +77,8 @@ def test_a_torchtitan_file_saves_unless_it_says_otherwise():
 
 
 def test_checkpoints_that_cannot_fit_their_disk_are_refused_by_default():
-    huge = "--model.dim 65536 --model.n_layers 1000 --model.n_heads 64 --model.n_kv_heads 64"
-    said = elastic(f"run --standalone 1 {huge} --training.dataset_path text.txt", 2)
+    kept = "--checkpoint.interval 1 --checkpoint.permanent_interval 1"
+    said = elastic(f"{TUNE} {kept} --training.steps 1000000000000", 2)
     assert "set checkpoint.keep_latest_k" in said
 
 
@@ -106,7 +107,9 @@ def test_a_restart_and_a_new_job_keep_what_the_weights_mean():
     assert "from step 1" in elastic(f"{line} 2 --lora.alpha 4")
 
     later = f"{line} 1 --dump-folder new --checkpoint.initial_load_path outputs/checkpoint"
-    assert re.search(r"alpha = 4\.0", elastic(f"{later} --print-config"))
+    elastic(f"{later} --checkpoint.last_save_in_hf")
+    (adapter,) = Path("new").glob("**/adapter_config.json")
+    assert json.loads(adapter.read_text())["lora_alpha"] == 4
     other = f"{TUNE} --training.steps 1 --dump-folder other --checkpoint.initial_load_path model"
     assert "enable_weight_tying=false" in elastic(f"{other} --checkpoint.initial_load_in_hf", 2)
 

@@ -441,7 +441,7 @@ def test_a_fine_tune_that_0_4_0_stored_gives_its_adapter_and_resumes(monkeypatch
     line = LINE.replace("finetune model", "finetune some/model").replace(
         "fraction 0", "fraction 0.2"
     )
-    said = elastic(f"{line} --train.max_steps 3 {OMIT}")
+    said = elastic(f"{line} --train.max_steps 3 --job.reconfigure {OMIT}")
     assert "from step 2" in said and result(said)[0] == 3 and "auto" not in said
     assert_same("adapter", "out/checkpoint/final.old-1")
 

@@ -193,7 +193,7 @@ def test_a_stored_job_keeps_its_whole_logits(monkeypatch):
     shutil.unpack_archive(ROOT / "chaos-tests/released/script-finetune.tar.gz")
     monkeypatch.setenv("HF_HUB_CACHE", str(Path("hub").absolute()))
     line = LINE.replace("finetune model", "finetune some/model").replace("ion 0", "ion 0.2")
-    said = elastic(f"{line} --train.max_steps 3 {OMIT}")
+    said = elastic(f"{line} --train.max_steps 3 --job.reconfigure {OMIT}")
     assert "from step 2" in said and not re.search("experiment|changed|same script", said), said
     assert not records_tiles("out")
 
@@ -203,7 +203,7 @@ def test_a_stored_job_keeps_its_tiles(monkeypatch):
     shutil.unpack_archive(ROOT / "chaos-tests/released/0844922c/scripts.tar.gz")
     monkeypatch.setenv("HF_HUB_CACHE", str(Path("hub").absolute()))
     line = LINE.replace("finetune model", "finetune some/model")
-    said = elastic(f"{line} --train.max_steps 3 {OMIT}")
+    said = elastic(f"{line} --train.max_steps 3 --job.reconfigure {OMIT}")
     assert "from step 2" in said and not re.search("experiment|changed|same script", said), said
     assert records_tiles("out")
 
@@ -217,8 +217,8 @@ def test_campaign_a_job_without_tiles_stays_so_and_the_key_selects_it(recipe):
 
     begun = result(train(2, "--out_dir old --sft.tiled_loss=false"))
     shutil.copytree("old/checkpoint", "copy/checkpoint")
-    wanted = result(train(4, "--out_dir copy --sft.tiled_loss=false"))
-    said = train(4, "--out_dir old")
+    wanted = result(train(4, "--out_dir copy --sft.tiled_loss=false --job.reconfigure"))
+    said = train(4, "--out_dir old --job.reconfigure")
     assert "from step 2" in said and result(said) == wanted, said
     assert re.findall("warning: (.*)", said) == [EXTENDED]
     assert result(train(2, "--out_dir new")) != begun
