@@ -147,7 +147,9 @@ def adapters() -> None:
     # The same scale, from another rank than that of the tensors.
     doubled = {key: 2 * settings[key] for key in ("r", "lora_alpha")}
     edit("adapter/adapter_config.json", **settings | doubled | {"use_rslora": 0})
-    assert "but adapter_config.json says" in elastic("ckpt to-hf adapter doubled")
+    assert "but adapter_config.json says" in elastic("ckpt to-hf adapter doubled", fails=True)
+    edit("adapter/adapter_config.json", **settings | {"use_rslora": 0})
+    elastic("ckpt to-hf adapter doubled")
     found = load_file("doubled/model.safetensors")
     for name in ["lm_head.weight", "model.layers.1.self_attn.k_proj.weight"]:
         assert found[name].equal(weights[name])

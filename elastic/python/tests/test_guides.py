@@ -133,6 +133,8 @@ def test_a_dataset_on_the_hub_trains_like_its_files(hub: pytest.MonkeyPatch) -> 
     assert "40 records" in elastic(f"{tune} some/parts#b --print-examples")
     said = elastic(f"{tune} some/plain", 2)
     assert "lacks the files of this path" in said and "--repo-type dataset some/plain" in said, said
+    assert "47 records" in elastic(f"{tune} hub/datasets/some/parts --print-examples")
+    write_records("hub/datasets/some/parts/a/train.jsonl")
     said = elastic(f"{tune} hub/datasets/some/parts --print-examples", 2)
     assert "parts/README.md does not list all the files beside it in one configuration" in said
 

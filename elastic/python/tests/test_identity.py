@@ -86,6 +86,7 @@ def test_a_job_writes_its_secrets_only_to_its_private_command_files():
         ("--teacher org/a --shift -1", "--teacher org/b --shift -2", "--shift, --teacher"),
         ("--eos_token a --tag a --tag b", "--eos_token b --tag a --tag c", "--eos_token, --tag"),
         ("--data /a --output_dir a", "--data train.py --output_dir b --cache s3://c", ""),
+        ("--num_workers 2 --node_rank 0", "--num_workers 8 --node_rank 1", ""),
         ("--run_name a --hub_token a", "--run-name b --hub_token b --resume", ""),
         ("--num_train_epochs 1 10", "--num_train_epochs 2 20 --trainer.max_steps 3", ""),
     ],
@@ -149,6 +150,19 @@ def test_campaign_a_script_may_load_its_own_output_but_no_older_file():
     assert "from step 4" in train("--training.steps=6")
 
 
+def test_campaign_a_seed_from_the_clock_is_the_founders_in_every_process():
+    before = "torch.manual_seed(time.time_ns() % 2**31)"
+    run(2, "--min-nodes=2", "train.py", BEFORE=before).finish()
+
+
+def test_campaign_a_script_may_load_its_own_safetensors():
+    changes = "import safetensors.torch as files; torch.manual_seed(1)\n"
+    changes += "if os.path.exists('own'): files.load_file('own/a.safetensors'), torch.rand(9)"
+    saves = "os.makedirs('own', exist_ok=True); files.save_file({'a': data}, 'own/a.safetensors')"
+    train(SEED=changes, AFTER=saves)
+    assert "They continue that job" in train(SEED=changes)
+
+
 def test_campaign_a_job_of_0_6_0_knows_its_arguments():
     shutil.unpack_archive(ROOT / "chaos-tests/released/steps-stale.tar.gz")
     assert "other arguments (argument 1)" in train("--min-nodes=1 -- 16 7", 2)
@@ -169,10 +183,12 @@ def test_campaign_other_commands_write_no_secret():
     lines = [f"torchrun --standalone other.py {secret}", f"run train.py {secret}"]
     lines += [f"{command} train.py -- {secret}" for command in ("plan", "run --print-config")]
     lines += [f"run --standalone=2 train.py -- {secret}", f"finetune {secret}"]
+    lines += [f"chaos train.py --nodes 1 --count 0 -- {secret}"]
     for line in lines:
         command = Process(ELASTIC, *line.split())
         command.until(lambda: command.child.poll() is not None)  # noqa: B023
-    assert {path.name for path in files_with(SECRET)} == {"join-line", "resume-line"}
+    assert {path.name for path in files_with(SECRET)} == {"join-line", "resume-line", "job.toml"}
+    assert not any(path.stat().st_mode & 0o77 for path in files_with(SECRET))
 
 
 def test_campaign_a_stored_job_keeps_its_seed_arguments_and_weights():

@@ -16,7 +16,8 @@ FAULTS = 4
 GUESSES = 38
 
 # The paths below elastic/ that are scanned, and those among them that are not.
-SCOPE = r"(config|prepare|hub|script-export)/src/|src/command/(run|plan|init|finetune|preflight|checkpoint)\b"
+SCOPE = r"(config|prepare|hub|script-export)/src/"
+SCOPE += r"|src/command/(run|plan|init|finetune|preflight|checkpoint)\b"
 LEFT_OUT = [
     r"tests\.rs$",
     r"init/spot/|run/preemption/",  # Fleets.

@@ -7,11 +7,22 @@ from typing import Any, NoReturn
 
 from _elastic import console
 from _elastic.files import watch_writes
+from _elastic.imports import when_imported
 from _elastic.launch import Launch, Stored, clean_up, run_script
 from _elastic.unprotected import stop_at_first_update
 
-# safetensors opens its files unseen, but transformers and PEFT also read a `config.json`.
-MODEL_FILES = (".pt", ".pth", ".ckpt", ".tar", "config.json")
+# transformers and PEFT open their safetensors unseen, but also read a `config.json`.
+MODEL_FILES = (
+    ".pt",
+    ".pth",
+    ".ckpt",
+    ".tar",
+    ".bin",
+    ".pkl",
+    ".npz",
+    ".safetensors",
+    "config.json",
+)
 MAX_LOADED = 64
 
 
@@ -21,6 +32,17 @@ def note_load(event: str, details: tuple[Any, ...]) -> None:
         is_model = path.endswith(MODEL_FILES) and "/snapshots/" not in path  # The hub's cache.
         if is_model and not writes and len(launch.loaded) < MAX_LOADED:
             launch.loaded.add(os.path.abspath(path))
+
+
+def note_safetensors(module: Any) -> None:
+    """`load_file` opens its file in native code, which raises no audit event."""
+    load = module.load_file
+
+    def load_file(filename: Any, *args: Any, **kwargs: Any) -> Any:
+        note_load("open", (filename, "r", os.O_RDONLY))
+        return load(filename, *args, **kwargs)
+
+    module.load_file = load_file
 
 
 def repeat(facts: dict[str, str]) -> NoReturn:
@@ -49,6 +71,7 @@ if __name__ == "__main__":
     seen = launch.overwrites
     watch_writes(lambda event, path: len(seen) < 10_000 and seen.setdefault(path, event))
     sys.addaudithook(note_load)
+    when_imported("safetensors.torch", note_safetensors)
     launch.stored = stored and Stored(**stored)
     launch.is_dry_run = "--dry-run" in flags
     if launch.is_dry_run and launch.is_finetune:

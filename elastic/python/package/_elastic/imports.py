@@ -29,7 +29,10 @@ class Finder:
 
             def execute_and_act(module: ModuleType) -> None:
                 execute(module)
-                self.action(module)
+                # Only the first finder of a module is asked.
+                for finder in reversed(sys.meta_path):
+                    if isinstance(finder, Finder) and finder.name == name:
+                        finder.action(module)
 
             spec.loader.exec_module = execute_and_act  # type: ignore[method-assign]
         return spec

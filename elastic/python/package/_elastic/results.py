@@ -19,6 +19,8 @@ STARTED = time.time()
 CHAOS = os.environ.get("ELASTIC_CHAOS_FOLDER", "")
 # These hold the script's arguments, and so perhaps a token.
 PRIVATE = ("training_args.bin", "wandb")
+# What elastic itself keeps in a dump folder.
+OWN = re.compile(r"(nodes|token|tb|profile_traces|checkpoint|chaos-\d+)(\..*)?")
 WEIGHTS = re.compile(r".*\.(safetensors|pt|pth|ckpt|gguf|onnx)|.*model.*\.bin")
 # A Trainer replaces these before the weights beside them.
 DESCRIPTIONS = ("config.json", "adapter_config.json", "trainer_state.json")
@@ -27,9 +29,15 @@ DESCRIPTIONS = ("config.json", "adapter_config.json", "trainer_state.json")
 folders: list[Path] = []
 
 
-def transfer(run: "Launch", source: str | Path, target: str | Path, name: str) -> None:
-    """Copies a folder to or from a bucket. See `hub::folders::upload` for `name`."""
-    native.upload(str(source), str(target), name, run.config["elastic"].get("storage_timeout_s"))
+def transfer(
+    run: "Launch", source: str | Path, target: str | Path, name: str, patience: int | None = None
+) -> None:
+    """Copies a folder to or from a bucket. See `hub::folders::upload` for `name`.
+
+    It retries for `patience` seconds, or else as long as the job waits for its storage.
+    """
+    seconds = patience or run.config["elastic"].get("storage_timeout_s")
+    native.upload(str(source), str(target), name, seconds)
 
 
 def link_or_copy(source: str | Path, target: str | Path) -> None:
@@ -39,13 +47,15 @@ def link_or_copy(source: str | Path, target: str | Path) -> None:
         shutil.copyfile(source, target)
 
 
-def upload(run: "Launch", paths: dict[Path, Path], name: str, scratch: Path) -> None:
+def upload(
+    run: "Launch", paths: dict[Path, Path], name: str, scratch: Path, patience: int | None = None
+) -> None:
     """Copies files to the folder `name` in the job's bucket. The keys are their names there."""
     with tempfile.TemporaryDirectory(prefix=".upload-", dir=scratch) as links:
         for short, path in paths.items():
             Path(links, short).parent.mkdir(parents=True, exist_ok=True)
             link_or_copy(path, Path(links, short))
-        transfer(run, links, run["checkpoint.folder"], name)
+        transfer(run, links, run["checkpoint.folder"], name, patience)
 
 
 def upload_outputs(run: "Launch") -> None:
@@ -70,7 +80,7 @@ def written(folder: Path, dump: Path) -> Iterator[Path]:
         is_other = path.name in PRIVATE or re.fullmatch(r"\..*|.*\.log|checkpoint-\d+", path.name)
         if is_other or path.is_symlink() or path == dump:
             continue
-        if folder == dump and (path.is_dir() or path.name == "token"):
+        if folder == dump and OWN.fullmatch(path.name):
             continue
         if path.is_dir():
             yield from written(path, dump)

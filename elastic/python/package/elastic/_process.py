@@ -131,10 +131,12 @@ def prepare_process() -> None:
         torch.set_num_threads(1)
     if device().type == "cuda":
         torch.cuda.set_device(device())
-    if (seed := manual_seed()) is not None and job_seed() is not None:
+    if (seed := manual_seed()) is not None and (agreed := job_seed()) is not None:
+        if seed != agreed:  # It may come from the clock.
+            torch.manual_seed(agreed)
         # The script may not have seeded these, and all workers must agree.
-        random.seed(seed)
-        np.random.seed(seed)
+        random.seed(agreed)
+        np.random.seed(agreed)
         return
     if seed is not None and not (launch.current and launch.current.worker):
         warn(f"`import elastic` replaces torch.manual_seed({seed}): import it before seeding")

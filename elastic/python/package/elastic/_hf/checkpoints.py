@@ -26,6 +26,8 @@ STATE = "trainer_state.json"
 POINTER = "elastic.json"
 # A copy of the best weights in the job's checkpoint folder, since `output_dir` may be node-local.
 BEST = "best-model"
+# Seconds. All ranks wait for that upload, and a loop body that is silent for 600 counts as hung.
+BEST_PATIENCE = 120
 NOT_COPIED = ("optimizer.pt", *results.PRIVATE)
 
 
@@ -142,7 +144,7 @@ def keep_best(run: launch.Launch, folder: Path) -> None:
     if (local := run.checkpoint_folder()) is None:
         found = (it for it in folder.rglob("*") if it.is_file() and it.name not in NOT_COPIED)
         paths = {it.relative_to(folder): it for it in found}
-        return results.upload(run, paths, f"{BEST}/{folder.name}", folder.parent)
+        return results.upload(run, paths, f"{BEST}/{folder.name}", folder.parent, BEST_PATIENCE)
     copy_weights(folder, local / BEST / folder.name)
     for other in set((local / BEST).iterdir()) - {local / BEST / folder.name}:
         shutil.rmtree(other, ignore_errors=True)

@@ -1,6 +1,7 @@
 """A script's arguments, as a part of its job's identity. Only digests are stored.
 
-An argument is *free* if a restart may change it: a path, a run name, a secret or a step count.
+An argument is *free* if a restart may change it: a path, a run name, a secret, a step count, or
+something of its node.
 """
 
 import os
@@ -20,7 +21,9 @@ PATH_NAME = re.compile(r"(.*_)?(dir|directory|folder|path|file|root|out|output)s
 RUN_NAME = r"(.*_)?(run|job|exp|experiment|wandb)_(name|id)|(.*_)?project(_name)?"
 STEP_COUNT = r"((max|num|n|total|train|training|trainer|save|eval|log|logging|checkpointing)_)*"
 STEP_COUNT += r"(step|iter|iteration|epoch)s?"
-FREE_NAME = re.compile(f"{RUN_NAME}|{STEP_COUNT}|resume(_.*)?|overwrite_output_dir")
+# Each node may have its own.
+OF_NODE = r"(.*_)?(workers|num_proc|threads|(node|local|machine)_rank)|device"
+FREE_NAME = re.compile(f"{RUN_NAME}|{STEP_COUNT}|{OF_NODE}|resume(_.*)?|overwrite_output_dir")
 
 
 def record(run: Launch, steps: int) -> str:

@@ -53,7 +53,7 @@ def identity(script: "Script", run: Launch, steps: int) -> dict[str, str]:
     }
     if (stored and stored.is_legacy) or not run.has_weights:
         return keys
-    facts = facts_of(script) | {"program": program_of(run, console.mask(run["job.script_args"]))}
+    facts = facts_of(script) | {"program": program_of(run)}
     facts["loaded"] = " ".join([str(int(time.time())), *loaded_files(run)])
     if script.device.type == "cuda":
         facts["gpu"] = torch.cuda.get_device_name(script.device)
@@ -174,12 +174,15 @@ def describe(
 
 
 def is_program(run: Launch, facts: dict[str, str]) -> bool:
-    """A secret may change. Up to 0.6.0, it was a part of the digest."""
-    lines = {run["job.script_args"], console.mask(run["job.script_args"])}
-    return any(program_of(run, line) == facts.get("program") for line in lines)
+    """Jobs up to 0.6.0 have the digest of their arguments with the secrets."""
+    return facts.get("program") in (program_of(run), program_with(run, run["job.script_args"]))
 
 
-def program_of(run: Launch, line: str) -> str:
+def program_of(run: Launch) -> str:
+    return program_with(run, console.mask(run["job.script_args"]))
+
+
+def program_with(run: Launch, line: str) -> str:
     """A digest of the script, its own modules, its arguments and their configuration files."""
     read = (path for path, was_read in run.configurations.items() if was_read)
     parts = [run.source, line]
