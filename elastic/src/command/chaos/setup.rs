@@ -1,8 +1,9 @@
 //! Prepares the user's job for `elastic chaos`, with all its outputs in a new folder, `chaos-N`.
 
 use std::{
-    fs, io,
-    os::unix::process::CommandExt,
+    fs,
+    io::{self, Write},
+    os::unix::{fs::OpenOptionsExt, process::CommandExt},
     path::{Path, PathBuf},
     process::Command,
     sync::{
@@ -58,7 +59,11 @@ pub(super) fn prepare(
     let folder = new_folder(parent).map_err(|error| uncreatable(parent, &error))?;
     confine(config);
     let file = folder.join("job.toml");
-    fs::write(&file, resolved.print()).map_err(|error| uncreatable(&file, &error))?;
+    // It has the script's arguments, and so perhaps a secret.
+    let created = fs::OpenOptions::new().create_new(true).write(true).mode(0o600).open(&file);
+    created
+        .and_then(|mut it| it.write_all(resolved.print().as_bytes()))
+        .map_err(|error| uncreatable(&file, &error))?;
 
     let token = format!("E1.{}", uuid::Uuid::new_v4().simple());
     let own_folder = folder.clone();

@@ -74,6 +74,7 @@ impl From<saved::Error> for Error {
 /// The commands that [`CkptCommand`] lacks.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum AddedCommand {
+    #[command(aliases = ["convert_to_hf", "convert_to_hf.py"])]
     ToHf {
         #[command(flatten)]
         args: ToHfArgs,
