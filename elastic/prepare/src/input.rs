@@ -57,6 +57,11 @@ pub(super) fn list(arguments: &[PathBuf], out: &Path, reader: Reader) -> Result<
                 indexes.push(path);
                 continue;
             }
+            let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+            if arguments.len() > 1 && is_metadata(&name) {
+                listing.ignored.push(path);
+                continue;
+            }
             let before = listing.inputs.len();
             listing.add(&path, format, 0)?;
             if listing.inputs.len() == before {
@@ -69,13 +74,14 @@ pub(super) fn list(arguments: &[PathBuf], out: &Path, reader: Reader) -> Result<
     }
     // The shell may have expanded a pattern. The folders of unrelated paths say nothing.
     if arguments.len() > 1 {
-        let roots = BTreeSet::from_iter(arguments.iter().map(|path| path.ancestors().nth(2)));
+        let is_open = |input: &&mut Input| input.split.is_none() && input.bytes.is_some();
+        let unassigned = Vec::from_iter(listing.inputs.iter_mut().filter(is_open));
+        let roots = BTreeSet::from_iter(unassigned.iter().map(|it| it.path.ancestors().nth(2)));
         let judged: fn(&Path) -> &Path = match roots.len() {
             1 => |path| path,
             _ => |path| path.file_name().map_or(path, Path::new),
         };
-        let unassigned = listing.inputs.iter_mut().filter(|input| input.split.is_none());
-        assign_splits(unassigned.collect(), judged);
+        assign_splits(unassigned, judged);
     }
     let is_misnamed = |input: &&Input| input.split.is_none() && splits::has_keyword(&input.path);
     listing.evaluation = listing.inputs.iter().find(is_misnamed).map(|input| input.path.clone());

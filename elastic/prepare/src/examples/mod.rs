@@ -241,7 +241,9 @@ pub fn prepared(
             let is_mixture = mixture::parse(Path::new(&config.training.dataset_path))
                 .is_ok_and(|entries| entries.len() > 1);
             if let Some(column) = builder.unseen.first().filter(|_| !is_mixture) {
-                let why = format!("has no column {column:?}: correct sft.columns, which names it");
+                let why = format!(
+                    "has no column {column:?}: correct it in sft.columns, or leave that pair out"
+                );
                 return Err(Error::input(path, why));
             }
             if let Some(why) = whole_up_to.and(builder.long_factors_note()) {

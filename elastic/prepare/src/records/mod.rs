@@ -23,6 +23,10 @@ use super::{Error, Reader, content::Content};
 /// The largest record. A few copies of it are in memory at once.
 pub const MAX_RECORD_BYTES: usize = 64 << 20;
 
+/// A record with one of these is probably meant for fine-tuning.
+const EXAMPLE_FIELDS: [&str; 5] =
+    ["messages", "conversations", "instruction", "prompt", "question"];
+
 /// A format with records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Table {
@@ -113,7 +117,12 @@ fn select(names: &[String], fields: &[&str]) -> Result<Vec<Option<usize>>> {
         return Ok(indexes);
     }
     let names: Vec<_> = names.iter().take(20).map(|name| format!("{name:.40}")).collect();
+    let is_example = |name: &String| EXAMPLE_FIELDS.iter().any(|field| is_named(name, field));
     match fields {
+        [field] if names.iter().any(is_example) => bail!(
+            "has no {field:?}, only {names:?}: to fine-tune on such records, set sft.enable in a job. \
+             To pretrain on one field, select it with --text-key or training.dataset_text_key"
+        ),
         [field] => bail!(
             "has no {field:?}, only {names:?}: select one with --text-key or training.dataset_text_key"
         ),

@@ -59,11 +59,11 @@ pub(super) fn with_derived_keys(job: &Config, mine: &Resolved) -> Config {
 }
 
 /// Refuses a new fine-tune whose number of steps is neither given nor likely to be meant.
-pub(super) fn check_steps(
-    Resolved { config, origins, .. }: &Resolved,
-    start: &Start,
-) -> Result<()> {
-    if !config.sft.enable || start.earlier_job().is_some() || origins.contains_key("training.steps")
+pub(super) fn check_steps(resolved: &Resolved) -> Result<()> {
+    let Resolved { config, origins, .. } = resolved;
+    if !config.sft.enable
+        || origins.contains_key("training.steps")
+        || resolved.start().earlier_job().is_some()
     {
         return Ok(());
     }

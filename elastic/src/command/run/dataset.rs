@@ -29,6 +29,8 @@ use crate::{command::ExitError, console, exit::Exit, launch::role, tokenizer::To
 /// Prepares the data, and sets the keys that follow from it. `standalone` is that flag's value.
 pub(super) fn prepare(resolved: &mut Resolved, standalone: Option<u32>) -> Result<(), ExitError> {
     prepare_quietly(resolved, standalone)?;
+    batch::check_steps(resolved)?;
+    schedule::check_start(resolved)?;
     if resolved.config.sft.enable && role().prints_notes() {
         for (_, folder) in entries(&resolved.config).unwrap_or_default() {
             examples::report(&folder);
@@ -37,12 +39,16 @@ pub(super) fn prepare(resolved: &mut Resolved, standalone: Option<u32>) -> Resul
     Ok(())
 }
 
-/// [`prepare()`], without the report on examples that were already in the cache.
+/// [`prepare()`], without its checks of the steps, and the report on cached examples.
 pub(super) fn prepare_quietly(
     resolved: &mut Resolved,
     standalone: Option<u32>,
 ) -> Result<(), ExitError> {
-    let start = resolved.start();
+    // Skip reading a slow bucket if nothing below depends on the stored job.
+    let config = &resolved.config;
+    let may_validate = config.is_script() || config.validation.enable;
+    let is_settled = has_own_reader(config) && config.training.epochs.is_none() && !may_validate;
+    let start = if is_settled { Start::New } else { resolved.start() };
     prepare_for(resolved, &start, standalone)
 }
 
@@ -54,8 +60,7 @@ pub(super) fn prepare_for(
 ) -> Result<(), ExitError> {
     prepare_with(resolved, start, batch::leeway(resolved, standalone))?;
     fitted::apply(resolved, start, standalone.is_some());
-    batch::check_steps(resolved, start)?;
-    Ok(schedule::check_start(resolved, start)?)
+    Ok(())
 }
 
 pub(super) fn prepare_with(
@@ -223,7 +228,8 @@ fn prepare_examples(
     })?;
     if config.validation.enable && held_out.header().count <= 1 {
         return Err(ExitError::usage(anyhow!(
-            "validation.enable needs held-out examples: set sft.val_split_fraction"
+            "validation.enable needs held-out examples that are not trained on too: set \
+             sft.val_split_fraction and name only the training files, or turn it off"
         )));
     }
     if choice.leeway.shrinks || choice.leeway.sampling.is_some() {

@@ -180,7 +180,9 @@ impl Restart {
             if previous.finished.map(|step| planned_end(&job, step)) == Some(wanted.last_step())
                 && !lifts_stop(&wanted, &job)
             {
-                let key = if wanted.training.epochs.is_some() { "epochs" } else { "steps" };
+                let has_steps = self.resolved.origins.contains_key("training.steps");
+                let key =
+                    if wanted.training.epochs.is_some() && !has_steps { "epochs" } else { "steps" };
                 bail!("it finished at step {step}: raise training.{key} to train with the changes");
             }
         }

@@ -1,13 +1,13 @@
 //! Judges whether the learning rate of a restart is the one that the user means.
 
 use anyhow::{Result, ensure};
-use config::{Config, Resolved, Start};
+use config::{Config, Resolved};
 
 use super::dataset::has_own_reader;
 
 /// The most that the rate may rise unasked, as a part of its peak.
 const LARGEST_JUMP: f64 = 0.1;
-/// The part of the peak rate that must be left for a fine-tune's new data.
+/// The part of the peak rate below which a fine-tune's new data needs a new schedule.
 const LEAST_RATE: f64 = 0.25;
 
 /// Refuses more steps if the longer schedule would take back the `job`'s decay up to `step`.
@@ -26,14 +26,13 @@ pub(super) fn check_jump(wanted: &Config, job: &Config, step: u64) -> Result<()>
 
 /// Refuses a schedule that begins too late. The one before it is not stored, so a return to its
 /// steps needs its settings.
-pub(super) fn check_start(
-    Resolved { config, origins, .. }: &Resolved,
-    start: &Start,
-) -> Result<()> {
+pub(super) fn check_start(resolved: &Resolved) -> Result<()> {
+    let Resolved { config, origins, .. } = resolved;
     let begun = config.lr_scheduler.start_step;
     if begun == 0 {
         return Ok(());
     }
+    let start = resolved.start();
     let is_before =
         start.resumed_job().is_none() && start.position().is_some_and(|at| at.step < begun);
     ensure!(
@@ -49,14 +48,13 @@ pub(super) fn check_start(
     Ok(())
 }
 
-/// Whether only the tail of the decay is left for the new data of a fine-tune that finished at
-/// `step`. A restart that changes the rate or the schedule's settings has thought of that.
+/// Whether the rate of a fine-tune that finished at `step` has decayed, so that its schedule is of no
+/// use for new data. A restart that changes the decay or its start has thought of that.
 pub(super) fn is_spent(wanted: &Config, job: &Config, step: u64) -> bool {
-    let is_changed = wanted.lr_scheduler != job.lr_scheduler || wanted.optimizer != job.optimizer;
-    wanted.sft.enable
-        && !is_changed
-        && wanted.schedule_steps() > step
-        && rate(wanted, step) < LEAST_RATE
+    let mut keys = wanted.lr_scheduler.clone();
+    keys.warmup_steps = job.lr_scheduler.warmup_steps;
+    let is_same = keys == job.lr_scheduler;
+    wanted.sft.enable && is_same && wanted.schedule_steps() > step && rate(job, step) < LEAST_RATE
 }
 
 /// Refuses such data if it has not got a new schedule, as when `lr_scheduler.start_step` is set.
