@@ -183,7 +183,7 @@ def test_campaign_other_commands_write_no_secret():
     lines = [f"torchrun --standalone other.py {secret}", f"run train.py {secret}"]
     lines += [f"{command} train.py -- {secret}" for command in ("plan", "run --print-config")]
     lines += [f"run --standalone=2 train.py -- {secret}", f"finetune {secret}"]
-    lines += [f"chaos train.py --nodes 1 --count 0 -- {secret}"]
+    lines += [f"chaos train.py --nodes 1 --count 1 --timeout 1s -- {secret}"]
     for line in lines:
         command = Process(ELASTIC, *line.split())
         command.until(lambda: command.child.poll() is not None)  # noqa: B023
