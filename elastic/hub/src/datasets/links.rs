@@ -24,8 +24,8 @@ const REPORT_FILE: &str = ".report";
 /// Every data file of the repository, with the name of its link unless it is left out.
 const LIST: &str = ".files";
 
-/// An empty file, present if only a stored job may take these files.
-const DOUBTED: &str = ".doubted";
+/// An empty file, present if the report's warnings are known not to refuse a new job.
+const SOUND: &str = ".sound";
 
 pub(super) struct Links {
     /// The folder for this dataset path, with a subfolder for each commit.
@@ -68,8 +68,15 @@ impl Links {
         links >= list.lines().filter(|line| !line.starts_with("left out")).count()
     }
 
+    /// Whether only a stored job may take these files without asking the hub.
     pub(super) fn is_doubted(&self) -> bool {
-        self.folder().join(DOUBTED).exists()
+        let report = fs::read_to_string(self.folder().join(REPORT_FILE)).unwrap_or_default();
+        report.contains("\nwarning: ") && !self.folder().join(SOUND).exists()
+    }
+
+    pub(super) fn mark_sound(&self) {
+        // Without the mark, the next job only asks the hub again.
+        let _ = fs::write(self.folder().join(SOUND), "");
     }
 
     /// Prints which files are used, and which are left out.
@@ -143,9 +150,6 @@ impl Links {
         left_out.retain(|path| !used.contains(path));
         list.extend(left_out.iter().map(|path| format!("left out\t{path}\n")));
         fs::write(folder.join(LIST), list.concat())?;
-        if !doubts.is_empty() {
-            fs::write(folder.join(DOUBTED), "")?;
-        }
 
         let count = counted(trained.len(), "file");
         let mut report =

@@ -166,7 +166,9 @@ fn pinned(pins: &[String], key: &str) -> Option<(String, Rules)> {
 /// The files for a new job: from the hub, or else those that were fetched last.
 fn newest(wanted: &Wanted, cache: &Path, path: &str, is_stored: bool) -> Result<Links> {
     let latest = Links::latest(cache, path, Rules::Current);
-    let cached = match latest.filter(|links| is_stored || !links.is_doubted()) {
+    let doubted = latest.as_ref().filter(|it| !is_stored && it.is_doubted()).map(Links::folder);
+    let cached = match latest {
+        Some(_) if doubted.is_some() => None,
         Some(links) if download::prefers_cached_datasets() => return Ok(links),
         cached => cached,
     };
@@ -176,6 +178,14 @@ fn newest(wanted: &Wanted, cache: &Path, path: &str, is_stored: bool) -> Result<
     };
     if !is_stored && !error.is::<Failure>() {
         return Err(error);
+    }
+    if let Some(folder) = doubted {
+        bail!(
+            "its cached files came with a warning, and the hub cannot be asked ({}): to train on \
+             them anyway, give their folder, {}",
+            describe(error),
+            folder.display()
+        );
     }
     if let Some(links) = cached {
         console::err(&format!("elastic: note: using the cached {path}: {}", describe(error)));
@@ -213,10 +223,14 @@ fn download(
         }
         let links = Links::new(cache, path, rules, dataset.commit());
         let snapshot = dataset.download(&[&selection.trained[..], &selection.held_out].concat())?;
-        if !is_stored {
-            check_held_out(&selection, &snapshot)?;
-        }
+        let is_sound = match check_held_out(&selection, &snapshot) {
+            Err(error) if !is_stored => return Err(error),
+            held_out => held_out.is_ok() && selection.doubts.is_empty(),
+        };
         links.create(wanted.name, &snapshot, &selection, &files).map_err(Failure::from)?;
+        if is_sound {
+            links.mark_sound();
+        }
         Ok(links)
     })
 }
