@@ -185,7 +185,7 @@ pub struct RunArgs {
     pub nodes: Option<(u32, u32)>,
 
     /// Number of worker processes on this node, one per GPU (elastic.nproc_per_node). `gpu` starts
-    /// one for each GPU of this machine.
+    /// one for each GPU of this machine, and is refused without one.
     #[arg(long, value_name = "K", value_parser = workers, help_heading = "Membership")]
     pub nproc_per_node: Option<u32>,
 

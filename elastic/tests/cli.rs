@@ -111,12 +111,16 @@ fn the_arguments_of_a_script_are_shown_after_two_dashes_as_they_were_typed() {
 }
 
 #[test]
-fn run_takes_the_checkpoint_folder_of_status_and_warns_of_a_missing_gpu() {
+fn run_takes_the_checkpoint_folder_of_status_and_insists_on_gpus_that_were_asked_for() {
     let line = ["run", "--print-config", "--checkpoint-folder=a", "--nproc-per-node=gpu"];
     let output = elastic(Path::new("/"), &line);
     assert!(String::from_utf8_lossy(&output.stdout).contains("\nfolder = \"/a\""), "{output:?}");
-    let warns = String::from_utf8_lossy(&output.stderr).contains("found no GPU");
-    assert_eq!(warns, !elastic::machine::has_gpu(), "{output:?}");
+    for (given, device) in [(None, "cuda"), (Some("auto"), "cuda"), (Some("cpu"), "cpu")] {
+        let key = given.map(|given| format!("--elastic.device={given}"));
+        let line = Vec::from_iter(line.into_iter().chain(key.as_deref()));
+        let printed = String::from_utf8(elastic(Path::new("/"), &line).stdout).expect("text");
+        assert!(printed.contains(&format!("\ndevice = \"{device}\"")), "{printed}");
+    }
 }
 
 #[test]

@@ -228,9 +228,13 @@ def test_a_fine_tune_that_is_packed_for_fewer_nodes_is_not_told_to_repack() -> N
     assert "--max-nodes" in job.output() and "--job.reconfigure" not in job.output()
 
 
-@pytest.mark.parametrize("key", ["--elastic.min_nodes=1", "--elastic.min_nodes 1", "--min-nodes 1"])
-def test_each_spelling_of_one_node_trains_alone(key: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("ELASTIC_TOKEN")
+def test_a_fine_tune_on_one_of_several_nodes_trains_alone_only_if_told_to(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    write_model()
+    write_records()
     monkeypatch.setenv("NUM_NODES", "2")
-    monkeypatch.setenv("NODE_RANK", "0")
-    assert "trains alone" in elastic(f"finetune ./missing --data text.txt --print-config {key}", 2)
+    monkeypatch.setenv("NODE_RANK", "1")
+    line = "finetune model --data data.jsonl --training.steps 1"
+    assert "give all of them --min-nodes 2, or train alone" in elastic(line, 2)
+    assert "finished: step 1" in elastic(f"{line} --nodes 1")

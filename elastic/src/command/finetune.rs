@@ -260,8 +260,6 @@ fn add_keys(run: &mut RunArgs, flags: &[(String, String)], finetunes: bool) -> R
         ));
     }
     notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
-    // Check before the translated keys are added, so that LitGPT's `num_nodes: 1` does not count.
-    let has_min_nodes = Keys(&run.keys()).get("elastic.min_nodes").is_some();
     run.overrides.extend(keys);
     let [min, max] = ["elastic.min_nodes", "elastic.max_nodes"].map(|it| Keys(&run.keys()).get(it));
     let has_peers = min.iter().chain(&max).any(|nodes| *nodes != Value::Integer(1))
@@ -273,15 +271,12 @@ fn add_keys(run: &mut RunArgs, flags: &[(String, String)], finetunes: bool) -> R
         || run.tensor_port.is_some();
     // `--nodes 1` also trains alone where the scheduler's variables are invalid.
     let is_alone = max == Some(Value::Integer(1));
-    let is_scheduled = || {
-        launch::allocation::is_one_of_many(has_min_nodes && run.token.is_some() && !is_alone)
-            .or_else(|error| if is_alone { Ok(false) } else { Err(error) })
+    let is_scheduled = || match launch::allocation::is_one_of_many(!is_alone) {
+        Err(_) if is_alone => Ok(false),
+        known => known,
     };
     if run.standalone.is_none() && !has_peers && !is_scheduled()? {
         run.standalone = Some(1);
-        if !is_alone && let Some(note) = launch::allocation::alone_note() {
-            console::err(&format!("elastic: note: {note}"));
-        }
     }
     Ok(())
 }

@@ -20,6 +20,8 @@ const VARIABLES: [(&str, &str); 5] = [
     ("PMI_SIZE", "PMI_RANK"),
 ];
 
+const TOKEN: &str = "the same ELASTIC_TOKEN";
+
 pub(super) type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 #[derive(Clone, Debug, Default)]
@@ -37,8 +39,8 @@ pub(crate) struct Allocation {
     /// The workers that a discovery script gives each of the `peers`.
     pub(crate) slots: Vec<Option<u32>>,
     pub(crate) notes: Vec<String>,
-    /// The flags or variables that this node lacks to join the others, for the error message.
-    missing: Vec<&'static str>,
+    /// Why this node would train alone, although it is one of several.
+    refusal: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,10 +50,9 @@ pub(crate) struct Size {
     pub(crate) source: String,
 }
 
-/// Whether a scheduler started this process on several nodes. `follows_hint` says whether the
-/// command has both `--min-nodes` and a token.
-pub(crate) fn is_one_of_many(follows_hint: bool) -> Result<bool> {
-    let is_hinted = follows_hint && hint(&variable).is_some();
+/// Whether a scheduler has started this process on several nodes, or a [`Hint`] that it `follows`.
+pub(crate) fn is_one_of_many(follows: bool) -> Result<bool> {
+    let is_hinted = follows && hint(&variable).is_some();
     Ok(Allocation::of_scheduler(/* port */ 0, &variable)?.size.is_some() || is_hinted)
 }
 
@@ -59,11 +60,6 @@ pub(crate) fn is_one_of_many(follows_hint: bool) -> Result<bool> {
 /// join by hand ignore it, and must pack their examples as the others do.
 pub(crate) fn scheduled_nodes() -> Option<u32> {
     Some(Allocation::of_scheduler(/* port */ 0, &variable).ok()?.size?.nodes)
-}
-
-/// What to tell a node that trains alone only for lack of `--min-nodes`.
-pub(crate) fn alone_note() -> Option<String> {
-    hint(&variable).map(|hint| hint.note())
 }
 
 /// Whether a job has admitted the node of this folder. Later eras have subfolders.
@@ -141,26 +137,28 @@ impl Allocation {
             let meets_in_bucket = on_bucket && args.token.is_some();
             match (asks_for_nodes(resolved), args.token.is_some()) {
                 (true, true) => return Ok(found.with_hint(hint, port, meets_in_bucket)),
+                (false, _) if meets_in_bucket => {}
                 // Without a token it cannot join, but the other nodes may be given its join line.
-                (true, false) => found.notes.push(format!(
+                (true, false) if hint.is_first => found.notes.push(format!(
                     "{} says that this node is one of several, but it has no token and joins none \
                      of them. For them to find each other, give all the same ELASTIC_TOKEN",
                     hint.size.source
                 )),
-                (false, _) if meets_in_bucket => {}
-                (false, _) => found.notes.push(hint.note()),
+                (has_nodes, has_token) => {
+                    let nodes = format!("--min-nodes {}", hint.size.nodes);
+                    found.refusal = refusal(&hint.size, [(has_nodes, &nodes), (has_token, TOKEN)]);
+                }
             }
         }
         // Slurm's nodes may read the token from a shared dump folder.
-        if found.size.is_none() || slurm::step(env).map_err(anyhow::Error::msg)?.is_some() {
+        let Some(size) = &found.size else { return Ok(found) };
+        if slurm::step(env).map_err(anyhow::Error::msg)?.is_some() {
             return Ok(found);
         }
-        if !on_bucket && found.peers.is_empty() && found.is_first != Some(true) {
-            found.missing.push("--join FIRST_HOST:PORT");
-        }
-        if args.token.is_none() {
-            found.missing.push("the same ELASTIC_TOKEN");
-        } else if on_bucket {
+        let has_peers = on_bucket || !found.peers.is_empty() || found.is_first == Some(true);
+        let needs = [(has_peers, "--join FIRST_HOST:PORT"), (args.token.is_some(), TOKEN)];
+        found.refusal = refusal(size, needs);
+        if on_bucket && args.token.is_some() {
             // Nodes find each other in the bucket, and any of them may create the job.
             (found.peers, found.is_first) = (Vec::new(), None);
         }
@@ -232,15 +230,7 @@ impl Allocation {
     /// Refuses a node that is one of several but cannot find the others, so that it would train
     /// alone. A node that `is_member` of a stored job already knows them.
     pub(crate) fn checked(mut self, is_member: bool) -> Result<Self> {
-        let Some(size) = self.size.as_ref().filter(|_| !self.missing.is_empty()) else {
-            return Ok(self);
-        };
-        let why = format!(
-            "{} says that this node is one of several: give all of them {}, or train alone with \
-             --nodes 1",
-            size.source,
-            self.missing.join(" and ")
-        );
+        let Some(why) = self.refusal.take() else { return Ok(self) };
         ensure!(is_member, why);
         self.notes.push(format!("resuming this node's stored job, although {why}"));
         Ok(Self { notes: self.notes, ..Self::default() })
@@ -259,6 +249,19 @@ impl Size {
         let mesh = parallel.fit(config.sharding(), nodes.saturating_mul(keys.nproc_per_node), None);
         mesh.map(|mesh| parallel.micro_batches(mesh))
     }
+}
+
+/// Names those of a node's `needs` for joining the others that it does not have.
+fn refusal(size: &Size, needs: [(bool, &str); 2]) -> Option<String> {
+    let missing = Vec::from_iter(needs.iter().filter(|(has, _)| !has).map(|(_, need)| *need));
+    (!missing.is_empty()).then(|| {
+        format!(
+            "{} says that this node is one of several: give all of them {}, or train alone with \
+             --nodes 1",
+            size.source,
+            missing.join(" and ")
+        )
+    })
 }
 
 /// Whether the user has asked for a job of several nodes. Many files spell out the default of
@@ -398,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn other_launchers_count_only_with_min_nodes() {
+    fn a_node_of_another_launcher_joins_the_others_or_is_refused() {
         for (variables, peers) in [
             ("NUM_NODES=2 NODE_RANK=# WORLD_SIZE=16 PRIMARY_ADDR=a", "a:7"),
             ("DSTACK_NODES_NUM=2 DSTACK_NODE_RANK=# DSTACK_MASTER_NODE_IP=a", "a:7"),
@@ -407,11 +410,10 @@ mod tests {
         ] {
             for index in ["0", "1"] {
                 let alone = variables.replace('#', index);
-                let notes = parse(&alone).unwrap().0.notes;
-                assert!(notes[0].contains("--min-nodes 2"), "{notes:?}");
-                check(&alone, Ok("[] None 1"));
-                check(&format!("{alone} file token"), Ok("[] None 1"));
-                assert_eq!(parse(&format!("{alone} file token")).unwrap().0.size, None);
+                check(&alone, Err("them --min-nodes 2 and the same ELASTIC_TOKEN, or train alone"));
+                check(&format!("{alone} file token"), Err("them --min-nodes 2, or"));
+                check(&format!("{alone} member"), Ok("[] None 1"));
+                assert_eq!(parse(&format!("{alone} member")).unwrap().0.size, None);
                 check(&format!("{alone} --elastic.max_nodes=1"), Ok("[] None 0"));
                 check(&format!("{alone} bucket token"), Ok("[] None 0"));
                 check(&format!("{alone} join"), Ok("[given:1] None 0"));
@@ -419,9 +421,9 @@ mod tests {
                 let together = format!("{alone} --elastic.min_nodes=1");
                 let found = format!("[{peers}] Some({})", index == "0");
                 check(&format!("{together} token"), Ok(&format!("{found} {index}")));
-                // Without a token, any rank creates a job that the others can join by hand.
-                check(&together, Ok("[] None 1"));
-                assert_eq!(parse(&together).unwrap().0.size, None);
+                // Without a token, the first creates a job that the others can join by hand.
+                let refused = Err("them the same ELASTIC_TOKEN, or");
+                check(&together, if index == "0" { Ok("[] None 1") } else { refused });
                 check(&format!("{together} bucket token"), Ok("[] None 0"));
                 // The first mesh sizes the batch, as for nodes that join by hand.
                 assert_eq!(parse(&format!("{together} token")).unwrap().0.size, None);

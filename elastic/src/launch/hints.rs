@@ -1,5 +1,5 @@
 //! Reads hints: the variables of RunPod, dstack, SageMaker, or any launcher with `WORLD_SIZE` and
-//! `RANK`. They count only with `--min-nodes` and a token, as nodes may be meant to train alone.
+//! `RANK`. Nodes follow them with `--min-nodes` and a token, and are otherwise refused.
 
 use std::net::IpAddr;
 
@@ -58,14 +58,5 @@ impl Hint {
                 address: address.and_then(|text| text.split('/').next()?.parse().ok()),
             })
         })
-    }
-
-    /// The note for a node that ignores the hint, because it has no `--min-nodes`.
-    pub(super) fn note(&self) -> String {
-        format!(
-            "{} says that this node is one of several, but it trains alone. To train together, give \
-             all of them --min-nodes {} and the same ELASTIC_TOKEN; --nodes 1 hides this note",
-            self.size.source, self.size.nodes
-        )
     }
 }

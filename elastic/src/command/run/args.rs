@@ -4,8 +4,9 @@ use std::path::Path;
 
 use anyhow::Result;
 use clap::Args;
+use config::{Keys, schema::Device::Auto};
 
-use super::examples;
+use super::{examples, setup};
 use crate::{
     cli::RunArgs,
     command::{ExitError, Status, preflight, print},
@@ -54,11 +55,11 @@ impl Run {
             self.args.overrides.push(format!("--checkpoint.folder={folder}"));
         }
         self.args.fresh &= !supervisor::resumes();
-        if asks_for_gpus && !self.supervises() && !crate::machine::has_gpu() {
-            eprintln!(
-                "elastic: warning: --nproc-per-node gpu found no GPU on this machine: run `elastic \
-                 doctor`. Unless elastic.device is \"cuda\", the node trains with one CPU worker"
-            );
+        let is_auto = |args| setup::without_script(args).is_none_or(|it| it.elastic.device == Auto);
+        if asks_for_gpus && is_auto(&self.args) {
+            let mut keys = Keys(&self.args.overrides).filter(|key| key != "elastic.device");
+            keys.push("--elastic.device=cuda".into());
+            self.args.overrides = keys;
         }
     }
 

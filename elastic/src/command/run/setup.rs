@@ -122,7 +122,7 @@ fn machine_error(args: &RunArgs, config: &Config, exit: Exit) -> Status {
 }
 
 /// The configuration, as far as it is known without running a script.
-fn without_script(args: &RunArgs) -> Option<Config> {
+pub(super) fn without_script(args: &RunArgs) -> Option<Config> {
     // A pipe can be read only once.
     let is_toml = |path: &&Path| path.is_file() && path.extension() != Some("py".as_ref());
     Resolved::unchecked(args.config.as_deref().filter(is_toml), &args.keys())
