@@ -18,6 +18,15 @@ use super::{
 /// The frozen weights of a LoRA job, within its checkpoint folder.
 pub const BASE_FOLDER: &str = "base";
 
+/// The default learning rate for weights that are already trained.
+#[must_use]
+pub fn fine_tuning_rate(uses_lora: bool) -> f64 {
+    if uses_lora { 2e-4 } else { 2e-5 }
+}
+
+/// The sections that have no effect without one of their keys.
+pub(super) const SWITCHES: [(&str, &str); 2] = [("lora", "lora.r"), ("sft", "sft.enable")];
+
 /// torchtitan's name of the converter, and its earlier one.
 const FLOAT8: [&str; 2] = ["quantize.linear.float8", "float8"];
 
@@ -266,15 +275,20 @@ impl Resolved {
             let keys = KEYS.iter().filter(|key| key.full_name().starts_with(prefix));
             keys.filter(|key| (key.get)(&self.config) != (key.get)(&default)).collect()
         };
-        let switches = [
-            ("lora.", "lora.r", self.config.uses_lora()),
-            ("sft.", "sft.enable", self.config.sft.enable),
-        ];
-        for (prefix, switch, is_on) in switches {
-            if !is_on && let Some(key) = changed(prefix).first() {
+        let are_on = [self.config.uses_lora(), self.config.sft.enable];
+        for ((section, switch), _) in SWITCHES.into_iter().zip(are_on).filter(|(_, on)| !on) {
+            let prefix = format!("{section}.");
+            if let Some(key) = changed(&prefix).first() {
                 let name = key.full_name();
                 bail!(
                     "{name} has no effect without {switch}: set that too, or remove every {prefix}* key"
+                );
+            }
+            let is_written = self.empty_sections.iter().any(|name| name == section)
+                || self.given.keys().any(|key| key.starts_with(&prefix));
+            if is_written && !self.given.contains_key(switch) && self.start().own_job().is_none() {
+                bail!(
+                    "[{section}] has no effect without {switch}: set that, or remove the section"
                 );
             }
         }
@@ -358,6 +372,8 @@ mod tests {
         for (keys, reason) in [
             ("quantize.base=nf4", "needs LoRA"),
             ("lora.alpha=4", "no effect without lora.r"),
+            ("lora.alpha=16", "[lora] has no effect without lora.r"),
+            ("sft.packing", "[sft] has no effect without sft.enable"),
             ("sft.no_packing", "no effect without sft.enable"),
             ("lora.r=4 lora.target_modules=qkv", "linear layers are lm_head, mlp.down_proj"),
             ("lora.r=4 checkpoint.last_save_in_hf", "frozen weights are random"),

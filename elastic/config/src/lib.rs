@@ -70,7 +70,7 @@ use job::timeouts::{Inconsistent, Timeouts};
 
 pub use change::RECONFIGURE;
 pub use error::{ConfigError, Origin, Problem};
-pub use extensions::BASE_FOLDER;
+pub use extensions::{BASE_FOLDER, fine_tuning_rate};
 pub use identity::Difference;
 pub use load::Context;
 pub use machines::{RankPlan, gpu_machine, planned_gpu};

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::error::{ConfigError, Origin, Problem, conflict};
+use super::extensions::SWITCHES;
 use super::schema::{Config, Key, SECTIONS};
 use super::source::{Assignment, nearest};
 use super::torchtitan::{self, Verdict};
@@ -22,6 +23,8 @@ pub struct Resolved {
     pub origins: BTreeMap<String, Origin>,
     /// The keys of the file and the command line, before others were derived from them.
     pub given: BTreeMap<String, Value>,
+    /// Those of `[lora]` and `[sft]` that the file has without a key.
+    pub empty_sections: Vec<String>,
     /// What the user should know, such as the keys that have no effect.
     pub notes: Vec<String>,
     /// Why `elastic.device = "auto"` has selected the CPU of a machine with GPUs.
@@ -112,6 +115,10 @@ pub(super) fn assign_all(layers: &[Vec<Assignment>]) -> Result<Resolved, ConfigE
 }
 
 fn assign(resolved: &mut Resolved, name: &str, given: &Assignment) -> Result<(), ConfigError> {
+    if given.value == Value::Unset && SWITCHES.iter().any(|(section, _)| *section == name) {
+        resolved.empty_sections.push(name.to_owned());
+        return Ok(());
+    }
     let Some(key) = Key::find(name) else { return elsewhere(resolved, given) };
     if let Err(error) = set(&mut resolved.config, key, &given.value, &given.origin) {
         // The first release accepted any value for this key, and such files must still load.

@@ -8,6 +8,7 @@ use common::text::decode;
 use toml::de::{DeTable, DeValue};
 
 use super::error::{ConfigError, Origin, Problem};
+use super::extensions::SWITCHES;
 use super::resolve::canonical;
 use super::schema::{KEYS, Key, SECTIONS};
 use super::torchtitan;
@@ -84,7 +85,8 @@ fn flatten(
         let key = format!("{prefix}{}", name.get_ref());
         let offset = name.span().start;
         if let DeValue::Table(inner) = value.get_ref() {
-            if prefix.is_empty() && inner.is_empty() && !is_section(&key) {
+            let is_idle = is_section(&key) && !SWITCHES.iter().any(|(name, _)| *name == key);
+            if prefix.is_empty() && inner.is_empty() && !is_idle {
                 found.push((offset, Assignment { key, value: Value::Unset, origin: at(offset) }));
             } else {
                 flatten(&format!("{key}."), inner, at, found)?;

@@ -52,7 +52,7 @@ const ARGUMENTS: [(&str, &str); 25] = [
 ];
 
 /// Those of [`ARGUMENTS`] that the script fits to the job, unless they are set.
-const FITTED: [&str; 2] = ["training.seq_len", "lr_scheduler.warmup_steps"];
+const FITTED: [&str; 3] = ["training.seq_len", "optimizer.lr", "lr_scheduler.warmup_steps"];
 
 /// Like [`ARGUMENTS`], but passed only if the user set the key: the script has its own default.
 const ARGUMENTS_IF_SET: [(&str, &str); 5] = [

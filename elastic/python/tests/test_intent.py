@@ -53,6 +53,21 @@ def test_settings_without_their_effect_are_refused():
     assert "remove it" in elastic(f"{line} --lora.r 2 --lora.target_modules q_proj,embed_tokens", 2)
     said = elastic(f"{line} --checkpoint.exclude_from_loading dataloader {BRANCH}", 2)
     assert "exclude train_state" in said
+    Path("job.toml").write_text("[lora]\n# r = 8\n")
+    assert "[lora] has no effect without lora.r" in elastic(f"{line} job.toml", 2)
+    elastic(f"{line} job.toml --lora.r 0")
+
+
+def test_trained_weights_get_a_rate_for_fine_tuning_unless_a_stored_job_has_another():
+    def rate(line):
+        said = elastic(f"{line} --print-config")
+        return float(re.search(r"(?m)^(?:# )?lr = (\S+)", said)[1])
+
+    line = f"{TUNE} --training.steps 1"
+    assert [rate(line), rate(f"{line} --lora.r 2")] == [2e-5, 2e-4]
+    assert rate("run --training.dataset_path text.txt --training.seq_len 16") == 8e-4
+    first = result(elastic(f"{line} --optimizer.lr 8e-4"))
+    assert result(elastic(line)) == first and rate(line) == 8e-4
 
 
 @pytest.mark.parametrize(
@@ -97,6 +112,26 @@ def test_a_dataset_on_the_hub_is_refused_if_a_word_holds_most_of_it_out(monkeypa
         monkeypatch.setenv("HF_HOME", "home")
         assert "append #/train" in elastic(line, 2)
         assert "1,100 tokens to train on" in elastic(f"{line}#/train")
+
+
+def test_a_cached_dataset_with_a_warning_is_taken_offline_only_once_it_was_checked(monkeypatch):
+    for name in ("a", "test"):
+        write_records(f"hub/datasets/owner/name/{name}.jsonl")
+    Path("hub/datasets/owner/name/README.md").write_text(
+        "---\nconfigs:\n- {config_name: a, data_files: '*.jsonl'}\n---\n"
+    )
+    line = "finetune model --print-examples --training.dataset_cache_folder cache --data owner/name"
+    monkeypatch.setenv("HF_HOME", "home")
+    with hub_double(Path("hub")) as address:
+        monkeypatch.setenv("HF_ENDPOINT", address)
+        monkeypatch.setenv("HF_HUB_OFFLINE", "0")
+        assert "warning: owner/name" in elastic(line)
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    elastic(line)
+    # 0.6.0 has left no such mark, and only warned of what is now refused.
+    (mark,) = Path("cache").glob("**/.sound")
+    mark.unlink()
+    assert "came with a warning" in elastic(line, 2)
 
 
 def test_a_restart_and_a_new_job_keep_what_the_weights_mean():

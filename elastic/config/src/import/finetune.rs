@@ -143,7 +143,7 @@ pub fn finetune_keys(
     import.default_to("lora_r", "8");
     let is_full = import.peek("lora_r").as_deref() == Some("0");
     let mut with_litgpt_defaults = flags.config_files().next().is_some().then(|| import.clone());
-    import.default_to("train.learning_rate", if is_full { "2e-5" } else { "2e-4" });
+    import.default_to("train.learning_rate", &crate::fine_tuning_rate(!is_full).to_string());
     import.default_to("out_dir", if is_full { "out/finetune/full" } else { "out/finetune/lora" });
     import.default_to("precision", if machine::has_gpu() { "bf16-mixed" } else { "32-true" });
     import.default_to("logger_name", "tensorboard");

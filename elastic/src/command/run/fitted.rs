@@ -14,11 +14,13 @@ use job::model::Moe;
 use super::{dataset, frozen, initial, schedule, validation};
 use crate::{console, launch::role};
 
+const RATE: &str = "optimizer.lr";
 const WARMUP: &str = "lr_scheduler.warmup_steps";
 const START: &str = "lr_scheduler.start_step";
 const ROWS: &str = "lora.trainable_token_indices";
 /// The keys of this module that affect the results.
-pub(super) const KEYS: [&str; 7] = [
+pub(super) const KEYS: [&str; 8] = [
+    RATE,
     WARMUP,
     START,
     "lora.alpha",
@@ -45,6 +47,7 @@ pub(super) fn apply(resolved: &mut Resolved, start: &Start, is_standalone: bool)
     }
     // A seed checkpoint has neither a schedule nor data of its own.
     let earlier = start.earlier_job().filter(|job| !job.checkpoint.create_seed_checkpoint);
+    fit_rate(resolved, earlier);
     fit_warmup(resolved, earlier);
     earlier.inspect(|job| fit_schedule_start(resolved, start, job));
     fit_validation(resolved, earlier.filter(|job| job.validation.enable));
@@ -132,6 +135,21 @@ fn fit_balance(config: &mut Config, start: &Start, earlier: Option<&Config>) {
         config.model.load_balance_coeff = Some(0.0);
         config.model.aux_loss_coeff = config.model.aux_loss_coeff.or(weight);
     }
+}
+
+/// The key's default is for random weights, and would wreck trained ones.
+fn fit_rate(Resolved { config, origins, .. }: &mut Resolved, earlier: Option<&Config>) {
+    if origins.contains_key(RATE) || !(is_fine_tune(config) || earlier.is_some_and(is_fine_tune)) {
+        return;
+    }
+    config.optimizer.lr = match earlier {
+        Some(job) => job.optimizer.lr,
+        None => config::fine_tuning_rate(config.uses_lora()),
+    };
+}
+
+fn is_fine_tune(job: &Config) -> bool {
+    job.checkpoint.initial_load_in_hf || job.loads_weights() && (job.sft.enable || job.uses_lora())
 }
 
 fn fit_warmup(Resolved { config, origins, .. }: &mut Resolved, earlier: Option<&Config>) {
