@@ -474,8 +474,8 @@ impl RunArgs {
         let context = Context {
             fresh: self.fresh,
             trains: !self.print_config,
-            ranks: None,
             is_dry_run: self.print_config,
+            ..Context::default()
         };
         Resolved::load_with(self.config.as_deref(), &self.keys(), context, on_script_failure)
     }

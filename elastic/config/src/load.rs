@@ -32,6 +32,16 @@ pub struct Context {
     pub ranks: Option<u32>,
     /// The command only prints something about the job.
     pub is_dry_run: bool,
+    /// The job is only tried, so its script must leave the user's models alone.
+    pub is_trial: bool,
+}
+
+impl Context {
+    /// Tells the Python package why it describes a script, unless that is for training.
+    fn script_flag(self, skips_weights: bool) -> Option<&'static str> {
+        let is_trial = self.is_trial || self.is_dry_run;
+        if skips_weights { Some("--dry-run") } else { is_trial.then_some("--trial") }
+    }
 }
 
 impl Config {
@@ -83,10 +93,12 @@ impl Resolved {
         resolved.given = resolved.set_keys();
         // A printed configuration identifies a script's weights, so only a plan skips loading them.
         let is_plan = context.is_dry_run && context.ranks.is_some();
-        resolved.apply_script(is_plan, &mut on_script_failure).map_err(conflict)?;
+        resolved
+            .apply_script(context.script_flag(is_plan), &mut on_script_failure)
+            .map_err(conflict)?;
         resolved.derive_keys().map_err(conflict)?;
         if let Some(Fallback { reason, .. }) = resolved.fallback.clone() {
-            resolved.apply_script(context.is_dry_run, on_script_failure).map_err(|error| {
+            resolved.apply_script(context.script_flag(context.is_dry_run), on_script_failure).map_err(|error| {
                 // The engine's list of models would bury the cause.
                 let reason = reason.split(": the supported types").next().unwrap_or_default();
                 Problem::Conflict(format!(

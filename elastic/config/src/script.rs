@@ -128,11 +128,10 @@ impl Config {
 }
 
 impl Resolved {
-    /// Sets the keys that the script gives and the user left unset. In a dry run, the script need
-    /// not load its weights.
+    /// Sets the keys that the script gives and the user left unset. `flag` is for the package.
     pub(super) fn apply_script(
         &mut self,
-        is_dry_run: bool,
+        flag: Option<&str>,
         on_failure: impl FnOnce(&Config),
     ) -> Result<()> {
         let Some(script) = self.config.job.script.clone() else {
@@ -158,7 +157,7 @@ impl Resolved {
             foreign.join(", ")
         );
         let (line, mut keys) =
-            self.describe(&script, is_dry_run).inspect_err(|_| on_failure(&self.config))?;
+            self.describe(&script, flag).inspect_err(|_| on_failure(&self.config))?;
         let unused = SHARDING_KEYS.iter().find(|key| self.origins.contains_key(**key));
         if let Some(key) = unused
             && !keys.contains_key(SHARDING)
@@ -209,7 +208,7 @@ impl Resolved {
     fn describe(
         &self,
         script: &str,
-        is_dry_run: bool,
+        flag: Option<&str>,
     ) -> Result<(usize, BTreeMap<String, String>)> {
         if !self.config.is_trainer_script() {
             std::fs::read(script).with_context(|| format!("cannot read {script}"))?;
@@ -220,7 +219,7 @@ impl Resolved {
         let stored = self.config.stored_job(&start);
         let request = serde_json::json!([self.config, Vec::from_iter(self.origins.keys()), stored]);
         let mut command = python_module("_elastic.describe");
-        command.arg(request.to_string()).args(is_dry_run.then_some("--dry-run"));
+        command.arg(request.to_string()).args(flag);
         let install = format!(
             "install the Python package elastic-train, as the manual's quickstart shows, or set \
              {PYTHON}"

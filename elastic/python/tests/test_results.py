@@ -616,8 +616,8 @@ def test_campaign_a_dry_run_leaves_the_users_model_alone(cold):
     Path("out").mkdir()
     (model := Path("out/model.pt")).write_text("trained")
     refusal = f"would overwrite or remove {model.absolute()}"
-    for line in ("run train.py --print-config -- --cleans", "chaos train.py -- --cleans"):
-        assert refusal in elastic(line, 2)
+    for command in ("run --print-config", "run --print-job", "plan", "chaos"):
+        assert refusal in elastic(f"{command} train.py -- --cleans", 2)
 
     def rehearse():
         flags = "--nodes 2 --faults kill-worker --checkpoint.command 'touch published'"

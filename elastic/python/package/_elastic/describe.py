@@ -73,7 +73,7 @@ if __name__ == "__main__":
     sys.addaudithook(note_load)
     when_imported("safetensors.torch", note_safetensors)
     launch.stored = stored and Stored(**stored)
-    launch.is_dry_run = "--dry-run" in flags
+    launch.is_dry_run, launch.is_trial = "--dry-run" in flags, bool(flags)
     if launch.is_dry_run and launch.is_finetune:
         config["elastic"]["device"] = "cpu"
     stop_at_first_update(launch)

@@ -97,6 +97,8 @@ class Launch:
     failure: str | None = None
     # Whether the command only prints something about the job. `Pretrained` then loads no weights.
     is_dry_run: bool = False
+    # Whether the script is described for another command than a real start.
+    is_trial: bool = False
     has_weights: bool = True
     # The version that `read_examples` has chosen, if the script left that to it.
     reader: int | None = None

@@ -90,10 +90,7 @@ def written(folder: Path, dump: Path) -> Iterator[Path]:
 
 def protect_models(run: "Launch") -> None:
     """Raises before a dry run replaces, moves or removes a model that no dry run has written."""
-    # `--print-config` and `elastic chaos` describe a job with the same request as a real start.
-    parent = Path(f"/proc/{os.getppid()}/cmdline")
-    words = parent.read_bytes().split(b"\0") if parent.exists() and not run.worker else []
-    if not (run.is_dry_run or CHAOS or words[1:2] == [b"chaos"] or b"--print-config" in words):
+    if not (run.is_trial or CHAOS):
         return
     jobs = Path(CHAOS).parent if CHAOS else Path(run.home, run["job.dump_folder"])
     began = Path(CHAOS, "job.toml").stat().st_mtime if CHAOS else STARTED

@@ -34,7 +34,9 @@ const MAX_WARNINGS: usize = 20;
 pub(super) fn run(args: &ChaosArgs) -> Result<Exit, ExitError> {
     let ChaosArgs { config, dump_folder, overrides, .. } = args.clone();
     let run = RunArgs { config, dump_folder, overrides, ..RunArgs::default() };
-    let mut resolved = run.load().map_err(ExitError::usage)?;
+    let context = config::Context { trains: true, is_trial: true, ..Default::default() };
+    let loaded = config::Resolved::load_for(run.config.as_deref(), &run.keys(), context);
+    let mut resolved = loaded.map_err(ExitError::usage)?;
     args.json.iter().chain(&args.report).try_for_each(|path| check_output(path))?;
     if args.simulation.simulate {
         #[cfg(not(feature = "bench"))]
