@@ -12,7 +12,19 @@ use job::tokens::{DATASET_FILE, Tokenizer};
 
 use crate::{Config, schema::MaskType};
 
+/// A file beside prepared examples that reports kept, dropped and truncated records.
+pub const NOTES_FILE: &str = "records.txt";
+/// The start of its line about an example of unusual length.
+pub const LONGEST_EXAMPLE: &str = "the longest example has";
+
 const DOCUMENT_MASK: &str = "model.attn_mask_type = block_causal";
+
+/// The length and place of an unusually long example that has set the job's sequence length.
+pub(crate) fn longest_example(config: &Config) -> Option<String> {
+    let file = Path::new(&config.training.dataset_path).join(NOTES_FILE);
+    let notes = std::fs::read_to_string(file).ok()?;
+    notes.lines().find(|line| line.starts_with(LONGEST_EXAMPLE)).map(Into::into)
+}
 
 /// The token that separates the documents of a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

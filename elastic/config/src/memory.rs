@@ -140,7 +140,10 @@ impl Config {
         here: u32,
         purpose: Purpose,
     ) -> Result<String> {
-        let cheapest = self.cheapest_remedy(capacity, nodes, here, purpose)?;
+        let mut cheapest = self.cheapest_remedy(capacity, nodes, here, purpose)?;
+        if let Some(longest) = crate::dataset::longest_example(self) {
+            cheapest += &format!("; {longest}, so it may help to remove that");
+        }
         let mut halved = self.clone();
         halved.training.mixed_precision_reduce = ReducePrecision::Bfloat16;
         if halved.shortage(capacity, nodes, here)?.is_some() {

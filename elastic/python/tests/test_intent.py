@@ -149,6 +149,14 @@ def test_a_restart_and_a_new_job_keep_what_the_weights_mean():
     assert "enable_weight_tying=false" in elastic(f"{other} --checkpoint.initial_load_in_hf", 2)
 
 
+def test_a_long_example_that_exceeds_the_memory_is_named():
+    write_model(max_position_embeddings=4096)
+    with Path("data.jsonl").open("a") as file:
+        print(json.dumps({"instruction": "x" * 3000, "output": "yes"}), file=file)
+    said = elastic(f"{TUNE}000000 --sft.no_packing --training.steps 1", 2)
+    assert re.search(r"not enough host memory.*\(line 41 of data.jsonl\)", said), said
+
+
 def test_campaign_one_long_example_does_not_fill_the_disk_with_padding():
     write_model(max_position_embeddings=100_000)
     write_records(count=60_000)

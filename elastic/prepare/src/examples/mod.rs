@@ -34,6 +34,7 @@ use common::{error::describe, print::counted};
 use config::{
     Config,
     chat::Prompter,
+    dataset::NOTES_FILE,
     schema::{LitgptRecords, PromptStyle},
     value::Field,
 };
@@ -78,8 +79,6 @@ const BATCH_RECORDS: usize = 512;
 const BATCH_BYTES: usize = 16 << 20;
 /// The most tokens of a file that is mostly padding, unless the user has chosen the length.
 const MAX_PADDED_TOKENS: usize = 5_000_000_000;
-/// A file in the dataset's folder that reports kept, dropped and truncated records.
-const NOTES_FILE: &str = "records.txt";
 /// An empty file in the dataset's folder, present if no example has a prompt format.
 pub const PLAIN_FILE: &str = "plain";
 

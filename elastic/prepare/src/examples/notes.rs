@@ -7,6 +7,7 @@ use std::{
 };
 
 use common::print::counted;
+use config::dataset::LONGEST_EXAMPLE;
 
 use super::{columns::Columns, escaped};
 use crate::{WARNING, records::Place};
@@ -134,7 +135,7 @@ impl Notes {
     /// Names the longest example, if it has more than `usual` tokens.
     pub(super) fn longest_beyond(&self, usual: usize) -> Option<String> {
         let (tokens, place) = &self.longest;
-        (*tokens > usual).then(|| format!("the longest example has {tokens} tokens ({place})"))
+        (*tokens > usual).then(|| format!("{LONGEST_EXAMPLE} {tokens} tokens ({place})"))
     }
 
     /// The refusal of records that would lose their end at `limit` tokens.
