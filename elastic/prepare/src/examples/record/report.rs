@@ -46,12 +46,21 @@ impl Record<'_> {
                 remarks.insert(Remark::Preference);
             } else if has_media(name, value) {
                 remarks.insert(Remark::Media(name.clone()));
-            } else if is_unanswered && is_among(name, ANSWER_NAMES) || search.lacks(name, value) {
+            } else if is_unanswered && is_among(name, ANSWER_NAMES)
+                || !self.describes(name, example) && search.lacks(name, value)
+            {
                 let advice = self.advice(at, example);
                 remarks.insert(Remark::Unread { field: name.clone(), advice });
             }
         }
         Ok(())
+    }
+
+    /// Whether a field with prose only says what the example is, or where it came from: the title of
+    /// a chat in OpenHermes, or the question that a query of MetaMathQA rephrases.
+    fn describes(&self, name: &str, example: &Example) -> bool {
+        is_among(name, "title") && self.has(&MESSAGES) && !example.is_unanswered()
+            || is_among(name, "original_question") && self.has(&["query"])
     }
 
     /// Advice on how to include the unread field with the index `at` in the example.

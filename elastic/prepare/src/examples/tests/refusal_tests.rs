@@ -37,6 +37,7 @@ fn an_unread_field_is_refused_unless_it_repeats_the_example_or_is_left_out() {
         (json!({"messages": [messages[0], messages[1], messages[0]], "answer": "two"}), true),
         (json!({"instruction": "one", "output": "eight", "reasoning": long}), true),
         (json!({"instruction": "q", "output": "two", "passage": long}), true),
+        (json!({"instruction": "q", "output": "two", "title": long}), true),
         (json!({"instruction": "q", "output": "a", "System Prompt": "s"}), true),
         (answer(json!({"content": "a", "thought": long})), true),
         (answer(json!({"content": "a", "images": ["1"]})), true),
@@ -71,6 +72,8 @@ fn common_public_layouts_train_without_a_setting() {
         json!({"id": "QWJhYvA_0", "conversations": turns}),
         json!({"conversations": turns, "source": "infini-instruct", "score": 5.2}),
         json!({"conversations": turns, "skip_prompt_formatting": false, "model": null, "idx": 3}),
+        json!({"conversations": turns, "title": long.replace("one", "on")}),
+        json!({"query": long, "response": "a", "original_question": long.replace("one", "on")}),
         json!({"instruction": long, "output": "a", "data_source": "MATH/PRM-800K", "input": ""}),
     ] {
         assert_eq!(case.read(&[record]).0, format!("<user>{long}.<assistant>«a.»"));
