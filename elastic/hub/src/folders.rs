@@ -7,6 +7,7 @@ use std::{
 
 use dcp::Dir;
 
+const BEST_MODEL: &str = "best-model";
 const CHUNK_BYTES: u64 = 64 << 20;
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
@@ -46,6 +47,13 @@ pub fn upload(
         std::thread::sleep(RETRY_PAUSE);
     }
     Ok(())
+}
+
+/// The copy that a script's `Trainer` keeps of its best model, as a name within the job's folder.
+pub fn best_model(root: &Path) -> Option<String> {
+    let names = Dir::at(root).ok()?.join(BEST_MODEL).list().ok()?;
+    let name = names.iter().find(|name| name.starts_with("checkpoint-"))?;
+    Some(format!("{BEST_MODEL}/{name}"))
 }
 
 /// Moves the folder `name` to `name.old-N`.

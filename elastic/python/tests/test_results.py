@@ -574,6 +574,20 @@ trainer.save_model()
 """
 
 
+def test_campaign_a_rollback_keeps_the_trainers_best_model():
+    write_model()
+    Path("train.py").write_text(BEST)
+    said = run(1, "train.py").finish()
+    [best] = Path("outputs/checkpoint/best-model").iterdir()
+    assert f"the script's model is ./{best.name}, the best by loss" in said, said
+    first = Path("model.safetensors").read_bytes()
+    Path("model.safetensors").unlink()
+    run(1, "train.py", "--fresh", "--checkpoint.load_step=3").finish()
+    assert Path("model.safetensors").read_bytes() == first
+    assert f"by its own metric: {best}" in elastic("ckpt ls outputs/checkpoint")
+    assert f"the Trainer's best is {best}" in elastic("ckpt to-hf outputs/checkpoint hf")
+
+
 def test_campaign_the_best_model_and_the_output_dir_reach_a_bucket():
     import boto3
     from moto.server import ThreadedMotoServer

@@ -171,9 +171,12 @@ impl Model {
         let names = Names::new(tensors.keys().chain(model.places.keys()).collect::<BTreeSet<_>>());
         for (name, stored) in changes.into_iter().filter(|(name, _)| !model.is_alias(name)) {
             let shown = name.escape_debug();
-            let name = names.find(&name);
-            let name =
-                name.with_context(|| format!("the model's files have no tensor for {shown}"))?;
+            let name = names.find(&name).with_context(|| {
+                format!(
+                    "the model's files have no tensor for {shown}. If the script has added a \
+                     head, use the model that it saves, or `elastic ckpt dcp-to-torch`"
+                )
+            })?;
             let (dtype, shape) = match tensors.get(name) {
                 Some((tensor, _)) => (tensor.dtype, &tensor.shape),
                 None => (stored.dtype, model.places.get(name).map_or(&stored.shape, |it| &it.0)),

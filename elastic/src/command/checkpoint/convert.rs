@@ -147,7 +147,13 @@ pub(super) fn chosen(path: &Path) -> Result<PathBuf, Error> {
     if found != path {
         eprintln!("elastic: {} is the newest in {}", found.display(), path.display());
     }
-    if let Some(own) = found.file_name().and_then(|name| step_of(name.to_str()?))
+    let own = found.file_name().and_then(|name| step_of(name.to_str()?));
+    if let Some(own) = own
+        && let Some(name) = found.parent().and_then(hub::folders::best_model)
+    {
+        let model = found.with_file_name(name);
+        eprintln!("elastic: note: this is step {own}; the Trainer's best is {}", model.display());
+    } else if let Some(own) = own
         && let Some(Score { step, loss }) = found.parent().and_then(best)
         && step.0 != own
     {

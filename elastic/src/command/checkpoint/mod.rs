@@ -202,6 +202,9 @@ fn steps(dir: &Path) -> Result<String, Error> {
     text.extend(best(dir).map(|Score { step, loss }| {
         format!("best checkpoint: step {step}, with the validation loss {loss:.5}\n")
     }));
+    text.extend(hub::folders::best_model(dir).map(|name| {
+        format!("the Trainer's best model, by its own metric: {}\n", dir.join(name).display())
+    }));
     Ok(text)
 }
 

@@ -5,7 +5,7 @@
 //! and whatever becomes of the source. Only safetensors in a bucket stay where they are, as
 //! [`RemoteWeights`].
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use common::error::describe;
@@ -18,6 +18,7 @@ use dcp::{
 use hub::{
     CONFIG_FILE,
     assets::{self, Assets},
+    folders,
     saved::step_of,
     torchtitan, weights,
 };
@@ -57,12 +58,25 @@ pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>> {
     let Some(path) = start.source(&config)? else {
         return keep_assets(&keys, Assets::new(), folder).map(|()| None);
     };
+    if let Start::Rollback(_) = start {
+        keep_best_model(&path, folder)?;
+    }
     let commit = copy(&keys, &path, folder)
         .with_context(|| format!("the job cannot start from {}", path.display()))?;
     let commit = commit.map(|commit| with_batch(commit, &config, &start)).transpose()?;
     let step = commit.as_ref().map_or(0, |commit| commit.step);
     console::err(&format!("elastic: starting from {} at step {step}", path.display()));
     Ok(commit)
+}
+
+/// Takes a `Trainer`'s best model along from the folder that a rollback to `step` has set aside.
+fn keep_best_model(step: &Path, folder: &Folder) -> Result<()> {
+    if let Some(earlier) = step.parent().filter(|_| !folder.is_bucket())
+        && let Some(name) = folders::best_model(earlier)
+    {
+        folders::upload(&earlier.join(&name), folder.root(), &name, Duration::ZERO)?;
+    }
+    Ok(())
 }
 
 /// DATA-2: records the batch with which the job goes on from `commit`.

@@ -117,7 +117,11 @@ class Base(Parent):  # type: ignore[misc]
         checkpoints.load_weights(self, resume_from_checkpoint, load)
 
     def _load_best_model(self) -> None:
-        checkpoints.load_weights(self, self.state.best_model_checkpoint, super()._load_best_model)
+        best, run = self.state.best_model_checkpoint, launch.current
+        checkpoints.load_weights(self, best, super()._load_best_model)
+        if run and self.state.best_global_step != self.state.global_step:
+            said = f"the script's model is {best}, the best by {self.args.metric_for_best_model}"
+            print(f"{said}; the job's digest is that of the last step", file=run.stdout, flush=True)
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
         save = partial(super()._save_checkpoint, *args, **kwargs)
