@@ -44,6 +44,7 @@ fn gn_6_a_join_connects_beside_the_steps_and_may_fail_or_be_overtaken() {
 
     fs::write(&gate, "").unwrap();
     join(&mut nodes, "n3");
+    nodes.wait("three ranks at the gate", |_| gate.with_extension("3").exists().then_some(()));
     nodes.kill_and_wait("n3");
     // The mesh that has lost only a joiner trains on, while it connects anew.
     nodes.wait("a plan without n3", |nodes| {
