@@ -368,7 +368,8 @@ schema! {
         /// AdamW uses decoupled weight decay. Adam and SGD add it to the gradient. Muon updates the
         /// layers' matrices, and AdamW the rest.
         name: Algorithm = Algorithm::AdamW, Anything, Identity;
-        /// Peak learning rate. If unset, a new fine-tune takes 2e-4 with LoRA, and 2e-5 without.
+        /// Peak learning rate. If unset, a new job on pretrained weights takes 2e-4 with LoRA, and
+        /// 2e-5 without.
         lr: f64 = 8e-4, Reals(0.0, f64::MAX), Identity;
         /// Decay rate of Adam's first moment.
         beta1: f64 = 0.9, Below(0.0, 1.0), Identity;

@@ -47,7 +47,7 @@ pub(super) fn apply(resolved: &mut Resolved, start: &Start, is_standalone: bool)
     }
     // A seed checkpoint has neither a schedule nor data of its own.
     let earlier = start.earlier_job().filter(|job| !job.checkpoint.create_seed_checkpoint);
-    fit_rate(resolved, earlier);
+    fit_rate(resolved, start, earlier);
     fit_warmup(resolved, earlier);
     earlier.inspect(|job| fit_schedule_start(resolved, start, job));
     fit_validation(resolved, earlier.filter(|job| job.validation.enable));
@@ -138,18 +138,27 @@ fn fit_balance(config: &mut Config, start: &Start, earlier: Option<&Config>) {
 }
 
 /// The key's default is for random weights, and would wreck trained ones.
-fn fit_rate(Resolved { config, origins, .. }: &mut Resolved, earlier: Option<&Config>) {
-    if origins.contains_key(RATE) || !(is_fine_tune(config) || earlier.is_some_and(is_fine_tune)) {
+fn fit_rate(resolved: &mut Resolved, start: &Start, earlier: Option<&Config>) {
+    let Resolved { config, origins, .. } = resolved;
+    if origins.contains_key(RATE) {
         return;
     }
-    config.optimizer.lr = match earlier {
-        Some(job) => job.optimizer.lr,
-        None => config::fine_tuning_rate(config.uses_lora()),
-    };
+    match earlier {
+        Some(job) if job.loads_weights() || config.loads_weights() => {
+            config.optimizer.lr = job.optimizer.lr;
+        }
+        None if is_fine_tune(config, start) => {
+            config.optimizer.lr = config::fine_tuning_rate(config.uses_lora());
+        }
+        _ => {}
+    }
 }
 
-fn is_fine_tune(job: &Config) -> bool {
-    job.checkpoint.initial_load_in_hf || job.loads_weights() && (job.sft.enable || job.uses_lora())
+/// Another job's weights may be a seed checkpoint, or begin the next stage of its pretraining.
+fn is_fine_tune(config: &Config, start: &Start) -> bool {
+    let is_imported = || matches!(start, Start::New) && job_of_weights(config).is_none();
+    let is_tuned = config.checkpoint.initial_load_in_hf || config.sft.enable || config.uses_lora();
+    config.loads_weights() && (is_tuned || is_imported())
 }
 
 fn fit_warmup(Resolved { config, origins, .. }: &mut Resolved, earlier: Option<&Config>) {
