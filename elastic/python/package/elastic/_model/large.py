@@ -1,21 +1,25 @@
-"""Saves the script's modules and tensors that are too large for a slot, such as an EMA.
+"""Saves the script's modules, tensors and arrays that are too large for a slot, such as an EMA.
 
 Their values become named tensors of the training state, as if they were in `state=`. The ranks
 share the writing of a checkpoint, so all must begin to save a value in the same step.
 """
 
+from contextlib import suppress
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
 from .._base.tensors import tensors_in
 from .state import map_leaves
 
-# `Entry.into` of such a slot. This and `MODULE` are part of the stored state.
+# `Entry.into` of such a slot. This, `MODULE` and `ARRAY` are part of the stored state.
 LARGE = "<large>"
 # The key under which a module's tree has its own numbers.
 MODULE = "<numbers>"
+# The key under which a NumPy array's tree has its values.
+ARRAY = "<array>"
 # A container with more items is a dataset or a log.
 MAX_TENSORS = 4096
 SCALARS = (type(None), bool, int, float, str)
@@ -23,12 +27,20 @@ SCALARS = (type(None), bool, int, float, str)
 
 def weights_of(value: Any) -> list[Tensor]:
     """The tensors that a module, a container or a tensor consists of, without any buffers."""
-    items = [value]
+    items = [as_tensor(value)]
     if isinstance(value, nn.Module):
         items = list(value.parameters())
     elif isinstance(value, dict | list | tuple) and len(value) <= MAX_TENSORS:
         items = list(dict.values(value) if isinstance(value, dict) else value)
     return [one for one in items if isinstance(one, Tensor)]
+
+
+def as_tensor(value: Any) -> Any:
+    """An alias of a NumPy array of numbers, or else the value."""
+    if type(value) is np.ndarray and value.flags.writeable and value.flags.c_contiguous:
+        with suppress(TypeError, ValueError):
+            return torch.from_numpy(value)
+    return value
 
 
 def numbers_of(module: nn.Module) -> dict[str, Any]:
@@ -37,6 +49,8 @@ def numbers_of(module: nn.Module) -> dict[str, Any]:
 
 
 def contents_of(value: Any) -> Any:
+    if isinstance(value, np.ndarray):
+        return {ARRAY: as_tensor(value)}
     if not isinstance(value, nn.Module):
         return value
     return {
@@ -56,6 +70,11 @@ def tree_of(value: Any) -> Any:
     if not 0 < len(tensors) <= MAX_TENSORS or not all(map(is_dense, tensors)):
         return None
     return map_leaves(contents_of(value), "", alias)
+
+
+def value_of(tree: Any) -> Any:
+    """The inverse of `tree_of`, except for a module."""
+    return tree[ARRAY].numpy() if isinstance(tree, dict) and ARRAY in tree else tree_of(tree)
 
 
 def is_dense(value: Any) -> bool:
@@ -98,11 +117,18 @@ def is_update(old: Any, new: Any, is_early: bool) -> bool:
     """
     if isinstance(new, nn.Module):
         return bool(weights_of(new)) and (is_early or old is None or type(old) is type(new))
-    if isinstance(new, Tensor) and isinstance(old, Tensor):
-        return old.shape == new.shape
+    if isinstance(new, Tensor | np.ndarray) and isinstance(old, Tensor | np.ndarray):
+        return bool(old.shape == new.shape)
     if isinstance(new, dict | list | tuple) and isinstance(old, dict | list | tuple):
         return len(old) == len(new) or (is_early and not old and isinstance(new, dict))
     return is_early or (old is None and isinstance(new, dict))
+
+
+def is_copy_of(value: Any, weights: list[Tensor]) -> bool:
+    """Whether the value has the form of some of the weights, or of all in one vector."""
+    shapes = {one.shape for one in weights} | {(sum(one.numel() for one in weights),)}
+    own = weights_of(value)
+    return bool(own) and all(one.is_floating_point() and one.shape in shapes for one in own)
 
 
 def name_of(path: tuple[Any, ...]) -> str:

@@ -269,7 +269,7 @@ class Tracker:
         """Marks a slot as unsaved. Returns whether it warns: once, not of caches or `state=`."""
         node = self.walk.nodes.get(id(change.new))
         if node and node.is_summarized and reason is Reason.NOT_SAVED:
-            node.is_abandoned = True
+            node.is_abandoned = not self.weights.may_save_later(change)
         self.forget(change.path)
         if change.path in self.lost or len(self.lost) > nodes.MAX_ITEMS:
             return False

@@ -36,6 +36,8 @@ class Weights:
         self.time = 0.0
         self.updated: dict[Path, Entry | None] = {}
         self.new_bytes = 0
+        # The saved values whose latest change only a checksum has shown.
+        self.unnoticed: set[Path] = set()
 
     def is_saved(self, path: Path) -> bool:
         return self.tracker.saved.get(path, entries.DELETED).into == LARGE
@@ -83,18 +85,23 @@ class Weights:
                 return small
         before, now = previous.nodes.get(id(old)), tracker.walk.nodes.get(id(new))
         is_container = isinstance(before, nodes.Items | nodes.Entries)
-        if not large.is_update(
-            before.contents if before and is_container else old, new, self.step < 2
-        ):
-            return small
+        contents = before.contents if before and is_container else old
+        if not large.is_update(contents, new, self.step < 2):
+            # An average of the weights may begin in any step.
+            is_first = contents is None or contents is nodes.ABSENT or is_container and not contents
+            if not (is_first and large.is_copy_of(new, tracker.state.parameters)):
+                return small
+        # Each rank compares checksums in steps of its own.
+        self.unnoticed.discard(path)
+        if new is old and before and now and before.weights and before.probe == now.probe:
+            self.unnoticed |= {path} if before.is_current() else set()
         if not is_saved:
-            is_lost = path in tracker.lost or self.name(path) in tracker.reports.rank_dependent
+            is_lost = path in tracker.lost and not (new is old and self.may_save_later(change))
+            is_lost |= self.name(path) in tracker.reports.rank_dependent
             if is_lost or self.needs_no_saving(change):
                 return small
-            # Only a checksum has changed, and each rank compares those in steps of its own.
-            if new is old and before and now and before.weights and before.probe == now.probe:
-                if before.is_current():
-                    return self.refuse(path, "in a way that elastic notices too late")
+            if path in self.unnoticed:
+                return self.refuse(path, "in a way that elastic notices too late")
         if isinstance(new, nn.Module) and type(old) is not type(new):
             # A joining rank runs only the start of a trainer or of an Accelerate loop again.
             if self.step or not tracker.keeps_numbers:
@@ -104,6 +111,10 @@ class Weights:
         if not (entry := self.entry(path, new, is_replaced)) and isinstance(new, nn.Module):
             return self.refuse(path, "whose tensors elastic cannot save by itself")
         return entry or small
+
+    def may_save_later(self, change: Change) -> bool:
+        """A tensor that appears late counts as a sample, until training updates it in place."""
+        return isinstance(large.as_tensor(change.new), Tensor)
 
     def needs_no_saving(self, change: Change) -> bool:
         """Whether the slot is a cache or `per_process`, or an object in `state=` covers it."""
@@ -147,7 +158,7 @@ class Weights:
 
     def recent(self) -> list[tuple[Path, bytes]]:
         """What this step has updated, with the shapes."""
-        recent = self.tracker.recent.items()
+        recent = (item for item in self.tracker.recent.items() if item[0] not in self.unnoticed)
         return sorted(((path, one.data) for path, one in recent if one.into == LARGE), key=repr)
 
     def check_equal(self, own: list[tuple[Path, bytes]], main: list[tuple[Path, bytes]]) -> None:
@@ -177,7 +188,7 @@ class Weights:
         elif isinstance(target, nn.Module):
             raise ValueError(f"the saved {walk.label(path)} has other tensors than the script's")
         elif not is_module:
-            entries.put(walk, path, large.tree_of(tree))
+            entries.put(walk, path, large.value_of(tree))
 
     def end_load(self, step: int, saved_before: dict[Path, Entry]) -> None:
         """Restarts the worker if the job has gone back to a value that it has overwritten."""
