@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import state_programs
 import torch
-from harness import PYTHON, ROOT, Process, run
-from test_loops import warnings_in
+from harness import ELASTIC, PYTHON, ROOT, Process, run
+from test_loops import STOPPED, warnings_in
 from test_slots import start, train
 from test_state import outcomes
 
@@ -35,20 +35,26 @@ KINDS = {
         "x.values()",
     ),
     "best": ("None", "x = {'weight': torch.rand(100_000)}", "x.values()"),
+    "array": ("numpy.zeros(100_000)", "x += 1", "[torch.from_numpy(x)]"),
+    "replaced_array": ("numpy.zeros(100_000)", "x = x + 1", "[torch.from_numpy(x)]"),
 }
 
 
-@pytest.mark.parametrize(("value", "update", "tensors"), KINDS.values(), ids=KINDS)
-def test_a_second_process_gets_the_values(value, update, tensors, monkeypatch):
+def send(sender, receiver):
     from elastic._state.tracker import SLOTS
 
-    first, sender = train(f"x = {value}", [update] * 3, monkeypatch)
-    second, receiver = start(f"x = {value}", monkeypatch)
     sender.state.parts[SLOTS], receiver.state.parts[SLOTS] = sender, receiver
     skeleton, _ = sender.state.export()
     for entry in receiver.state.begin_load(skeleton):
         receiver.state.tensors[entry.name].copy_(sender.state.tensors[entry.name])
     receiver.state.end_load(3)
+
+
+@pytest.mark.parametrize(("value", "update", "tensors"), KINDS.values(), ids=KINDS)
+def test_a_second_process_gets_the_values(value, update, tensors, monkeypatch):
+    first, sender = train(f"x = {value}", [update] * 3, monkeypatch)
+    second, receiver = start(f"x = {value}", monkeypatch)
+    send(sender, receiver)
     pairs = zip(eval(tensors, vars(first)), eval(tensors, vars(second)), strict=True)
     assert all(torch.equal(*pair) for pair in pairs) and not sender.reports.named
     # The ranks of a job must list the same tensors.
@@ -56,6 +62,36 @@ def test_a_second_process_gets_the_values(value, update, tensors, monkeypatch):
         exec(update, vars(script))
         tracker.record()
     assert sender.state.export()[1] == receiver.state.export()[1]
+
+
+@pytest.mark.parametrize(
+    ("steps", "is_saved"),
+    [
+        (["x = model.weight.detach().clone()"], True),
+        (["x = [p.detach().clone() for p in model.parameters()]"], True),
+        (["x = torch.rand(100_000)", "x += 1"], True),
+        (["x = numpy.ones(100_000)", "x += 1"], True),
+        (["x = torch.rand(100_000)"] * 2, False),
+    ],
+)
+def test_a_late_tensor_is_saved_unless_it_may_be_a_sample(steps, is_saved, monkeypatch):
+    setup = "x = None; model = torch.nn.Linear(300, 300)"
+    first, sender = start(setup, monkeypatch)
+    sender.weights.step = 5
+    for step in steps:
+        exec(step, vars(first))
+        sender.record()
+    second, receiver = start(setup, monkeypatch)
+    send(sender, receiver)
+    assert (type(second.x) is type(first.x)) == is_saved
+    assert not is_saved or (second.x[0] == first.x[0]).all()
+
+
+def test_ranks_agree_on_an_array_s_updates_whenever_they_compare_checksums(monkeypatch):
+    script, tracker = train("x = numpy.zeros(100_000)", ["x[0] = 1"], monkeypatch)
+    tracker.begin_step()
+    script.x[999] = 1
+    assert tracker.record() and not tracker.weights.recent()
 
 
 @pytest.mark.parametrize(
@@ -118,6 +154,68 @@ def test_campaign_what_cannot_be_saved_ends_the_job_and_per_process_lets_it_trai
         script.replace("for step", "elastic.per_process('ema', 'best')\nfor step")
     )
     run(2, "--fresh", *job).finish()
+
+
+STOPS_IN_ITS_BODY = """
+import copy, os, time, torch, elastic
+torch.manual_seed(0)
+model = torch.nn.Linear(300, 300)
+ema = copy.deepcopy(model).requires_grad_(False)
+IS_FIRST_RUN = not os.path.exists("stopped")
+swaps, stop = map(int, os.environ["SWAPS_AND_STOP"].split())
+
+def swap():
+    before = model.weight.detach().clone()
+    model.weight.data.copy_(ema.weight)
+    ema.weight.copy_(before)
+
+def score(item):
+    if step.step == stop and not os.path.exists("stopped"):
+        open("stopped", "w").close()
+        os.system('"$PROGRAM" stop')
+    # A stop lets a short body end.
+    if step.step == stop and IS_FIRST_RUN:
+        time.sleep(0.5)
+
+for step in elastic.steps(
+    model, torch.optim.SGD(model.parameters(), 0.1), torch.ones(4, 300),
+    lambda model, x: model(x).square().mean(), steps=5, global_batch_size=2, local_batch_size=1,
+):
+    ema.weight.lerp_(model.weight.detach(), 0.5)
+    step.step == 1 and step.save()
+    is_swapped = swaps and step.step > 1
+    is_swapped and swap()
+    step.map(score, range(400))
+    is_swapped and swap()
+print("result", ema.weight.sum().item(), model.weight.sum().item())
+"""
+
+
+def stopped_in_a_body(swaps, stop):
+    """Returns the result of a quiet run, and a function that resumes the stopped job."""
+    Path("train.py").write_text(STOPS_IN_ITS_BODY)
+    quiet = result(Process(PYTHON, "train.py", SWAPS_AND_STOP=f"{swaps} 0").finish())
+    env = {"SWAPS_AND_STOP": f"{swaps} {stop}", "PROGRAM": str(ELASTIC)}
+
+    def resume(*flags):
+        return run(1, *flags, "train.py", **env)
+
+    resume().finish(STOPPED)
+    return quiet, resume
+
+
+@pytest.mark.parametrize("swaps", [0, 1])
+def test_campaign_a_stop_in_an_evaluation_repeats_no_update(swaps):
+    quiet, resume = stopped_in_a_body(swaps, 3)
+    output = resume().finish()
+    assert "from step 3" in output and result(output) == quiet
+
+
+def test_campaign_a_checkpoint_with_swapped_weights_is_not_resumed():
+    """The weights have no copy yet when a body first changes them."""
+    quiet, resume = stopped_in_a_body(1, 2)
+    assert "that change would be made twice" in resume().finish(3)
+    assert result(resume("--fresh", "--checkpoint.load_step=1").finish()) == quiet
 
 
 AVERAGES = {

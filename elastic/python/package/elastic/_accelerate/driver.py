@@ -41,7 +41,6 @@ from .._training.script import Accumulating, Backward, Committed, Scaling
 from . import setup
 from .iterations import GUARD, Iterations
 from .loaders import Loader
-from .parts import SMALL_STATE_BYTES
 from .phases import Metrics, MicroBatch, Phase
 from .position import Position
 from .scopes import Scopes
@@ -224,7 +223,8 @@ class Driver(Accumulating):
         self.sharded = self.script if isinstance(self.script, Sharded) else None
         self.loop = self.script.add_loop()
         self.loop.restores_modes = False
-        self.script.state.needs_copies = self.needs_copies
+        # The code at an epoch's end may take long, so a stop is likely to interrupt it.
+        self.script.state.needs_copies = lambda: not self.data.remaining(self.loop.turn.consumed)
         self.iterations.attach()
         for part in (*accelerator._optimizers, *accelerator._other_loaders):
             part.iterations = self.iterations
@@ -302,7 +302,7 @@ class Driver(Accumulating):
             self.position.loss = last_of_first_device.loss
         update = Update(self.script, committed, self.accelerator.max_norm)
         self.trainer.pause(update)
-        self.script.state.pinned = None  # This undoes the pin of `Iterations.mark_step_start`.
+        self.script.state.unpin()  # This undoes the pin of `Iterations.mark_step_start`.
         for loader in self.position.loaders:
             draws = max((one.draws.get(loader.number, 0) for one in results), default=0)
             loader.drawn += draws * self.iterations.micro_steps()
@@ -311,10 +311,6 @@ class Driver(Accumulating):
     def commit(self, metrics: list[Any], applied: bool) -> bool:
         self.scaler.update(applied)
         return False  # The script steps its schedulers itself.
-
-    def needs_copies(self, size: int) -> bool:
-        """Whether to copy objects such as an EMA before a body, since a stop may save mid-body."""
-        return size <= SMALL_STATE_BYTES or not self.data.remaining(self.loop.turn.consumed)
 
     # Replays, for a rank that joins or replaces the main rank.
 

@@ -12,6 +12,8 @@ from collections import defaultdict
 from dataclasses import replace
 from typing import Any
 
+from torch import nn
+
 from .._state import entries, local, nodes
 from .._state.nodes import ABSENT, SCALARS
 from .._state.reports import Reason
@@ -33,6 +35,8 @@ class Effects:
         # When the previous and the current iteration began, to recognize the script's timers.
         self.previous_began = local.STARTED
         self.began = local.STARTED
+        # The parameters among the changes that `digests` has last found.
+        self.weights: list[str] = []
         self.reported = tracker.reports.rank_dependent
 
     def rescan(self) -> Walk:
@@ -86,12 +90,14 @@ class Effects:
         previous = since or last
         base = self.tracker.walk
         found: Digests = {}
+        self.weights = []
         for change in self.walk.changes_since(previous):
             # A loss of 2.5 may look like the seconds of an iteration.
             is_loss = loss is not None and math.isclose(local.increase(change), loss)
             timer_start = self.walk.time if is_loss else self.previous_began
             if self.tracker.is_unshared(change, base, timer_start):
                 found[base.label(change.path)] = self.walk.checksum(change.new)
+                self.weights += [base.label(change.path)] * isinstance(change.new, nn.Parameter)
         return found
 
     def differing(self, iterations: list[Digests], must_all_change: bool = False) -> list[str]:

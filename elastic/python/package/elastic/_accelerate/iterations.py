@@ -169,7 +169,12 @@ class Iterations:
         index = self.script.index if purpose is Purpose.TRAIN else (micro_steps - 1) * self.devices
         micro_step, device_index = divmod(index, self.devices)
         items = sum(filter(None, item_counts))
-        return Iteration(purpose, device_index, micro_step, micro_steps, items)
+        iteration = Iteration(purpose, device_index, micro_step, micro_steps, items)
+        # With a rank for each batch, every iteration would end its step. But only one that does
+        # not shows what the loop changes for each batch, and a change of the rate takes two.
+        is_watched = purpose is Purpose.TRAIN and not index and self.loop.info.step < 2
+        iteration.has_read_sync = is_watched and micro_steps > 1
+        return iteration
 
     def show_micro_step(self, micro_step: int) -> None:
         """Sets `accelerator.step` and `end_of_dataloader` as Accelerate has them before a batch."""
@@ -267,7 +272,9 @@ class Iterations:
         self.contexts.callback(self.script.drop_gradients)
         if self.sharded:
             self.contexts.enter_context(self.sharded.access.reading_zeros(self.warn))
-        self.writes = self.contexts.enter_context(self.rewind.dropping_writes())
+        self.writes = self.contexts.enter_context(
+            self.rewind.dropping_writes(not self.is_dropped())
+        )
 
     def partial_gradient(self, parameter: Tensor, operation: str) -> Tensor:
         if not self.is_dropped() and operation not in CLEARING:
@@ -465,7 +472,7 @@ class Iterations:
         self.unstepped = []
 
     def end_no_sync(self, iteration: Iteration) -> None:
-        """Undoes the iteration, and warns where the result then differs from that of Accelerate."""
+        """Undoes the iteration, and raises where the result would differ from Accelerate's."""
         zeros_read = self.sharded.access.placeholders if self.sharded else None
         self.contexts.close()
         assert self.writes
@@ -479,13 +486,14 @@ class Iterations:
             )
         if not iteration.is_counted:
             return self.effects.undo()
-        places = dict.fromkeys(undone.changed, self.place) | self.writes.places
-        for name, place in places.items():
-            self.warn(
-                f"{place}: the loop changes {name} for each batch, but that takes effect only "
+        self.counted_changes.append(self.effects.digests(iteration.loss))
+        changed = dict.fromkeys([*undone.state, *self.effects.weights], self.place)
+        for name, place in (self.writes.places | changed).items():
+            raise Unsavable(
+                f"{place}: the loop changes {name} for each batch, but elastic can do that only "
                 f"once for each step of {self.accumulation} batches: put it under {GUARD}"
             )
-        self.counted_changes.append(self.effects.digests(iteration.loss))
+        self.warn_of_sums([dict.fromkeys(undone.others), {}], must_all_change=True)
         if zeros_read and zeros_read.reads:
             zeros_read.check_kept(node.value for node in self.effects.walk.nodes.values())
 

@@ -4,23 +4,22 @@ Ranks make different numbers of iterations, so only the one that ends a step may
 `mark` records the state, `dropping_writes` skips in-place operations, and `undo` restores the rest.
 """
 
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass
-from traceback import walk_stack
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_map_only
 
 from .._base.copies import restore
-from .._base.source import is_library, place_of
+from .._base.source import place_of, script_frame
 from .._base.tensors import NUMBERS, sample, tensors_in
 from .._model.absent import storage_id, unguarded
 from .._model.isolation import eager_modules
-from .._model.state import LOOP, Snapshot, Stateful, map_leaves
+from .._model.state import LOOP, Snapshot, Stateful, clone, map_leaves
 from .._sharding.sharded import Sharded
 from .._state.tracker import SLOTS
 from .._training.script import Script
@@ -35,11 +34,12 @@ COMPARED = 32
 class DroppingWrites(TorchDispatchMode):
     """Skips in-place operations on the training state, whose tensors may be too large to copy."""
 
-    def __init__(self, names: dict[int, str]) -> None:
+    def __init__(self, names: dict[int, str], is_judging: bool) -> None:
         """`names` has the name of each protected storage's owner."""
         super().__init__()  # type: ignore[no-untyped-call]
         self.names = names
-        # For each owner, the script's line that first wrote to it.
+        self.is_judging = is_judging
+        # If it judges: the first owner that a write would have changed, and the script's line.
         self.places: dict[str, str] = {}
 
     @classmethod
@@ -56,12 +56,28 @@ class DroppingWrites(TorchDispatchMode):
             with unguarded():  # This bypasses tensor subclasses' `__torch_function__`.
                 storages = self.names.keys() & set(map(storage_id, tensors_in(written)))
             if storages:
-                frames = (frame for frame, _ in walk_stack(sys._getframe()))
-                caller = next((frame for frame in frames if not is_library(frame)), None)
-                self.places.setdefault(self.names[min(storages)], caller and place_of(caller) or "")
+                if self.is_judging and not self.places and has_effect(func, args, kwargs, written):
+                    self.places[self.names[min(storages)]] = place_of(script_frame())
                 results = written[: len(schema.returns)]  # It would return what it has written.
                 return tuple(results) if len(results) > 1 else next(iter(results), None)
         return func(*args, **kwargs)
+
+
+def has_effect(func: Any, args: Any, kwargs: Any, written: list[Any]) -> bool:
+    """Tries a write on copies. One that repeats the last step's, such as a clamp, has none."""
+    with unguarded(), torch.no_grad():
+        copies = {id(one): one.clone() for one in tensors_in(written)}
+        args, kwargs = tree_map_only(Tensor, lambda one: copies.get(id(one), one), (args, kwargs))
+        func(*args, **kwargs)
+        return any(differs(copies[id(one)], one) for one in tensors_in(written))
+
+
+def differs(new: Tensor | None, old: Tensor | None) -> bool:
+    """Apart from the rounding of one operation, as when a normalized weight is normalized again."""
+    if new is None or old is None or new.shape != old.shape:
+        return new is not old
+    rounding = 2 * torch.finfo(torch.float32).eps
+    return not torch.allclose(new.to(old), old, rounding, 0, equal_nan=True)
 
 
 def marks_used(operation: Callable[[float, Any], Any]) -> Any:
@@ -87,11 +103,19 @@ class Summary(NamedTuple):
 
     values: tuple[str, bytes]
     storages: list[int]
+    items: int
 
     @classmethod
     def of(cls, tree: Any) -> "Summary":
         tensors = list(tensors_in(tree))
-        return cls((repr(outline(tree)), sample_of(tensors)), list(map(storage_id, tensors)))
+        values = repr(outline(tree)), sample_of(tensors)
+        return cls(values, list(map(storage_id, tensors)), items_in(tree))
+
+
+def items_in(value: Any) -> int:
+    if isinstance(value, dict):
+        return len(value) + sum(map(items_in, value.values()))
+    return len(value) if isinstance(value, list | tuple) else 0
 
 
 def outline(value: Any) -> Any:
@@ -111,10 +135,13 @@ def sample_of(tensors: list[Tensor]) -> bytes:
 
 @dataclass
 class Undone:
-    """The names of the objects that had changed, and of those that could not be restored."""
+    """The names of the objects that had changed."""
 
-    changed: list[str]
-    lost: list[str]
+    state: list[str] = field(default_factory=list)
+    # Registered logs that have grown, and tensors of the script that may be scratch buffers.
+    others: list[str] = field(default_factory=list)
+    # Those that could not be restored.
+    lost: list[str] = field(default_factory=list)
 
 
 class Parameters:
@@ -132,10 +159,11 @@ class Parameters:
         for tensor, data in zip(self.tensors, self.data, strict=True):
             is_moved = (tensor.device, tensor.dtype) != (data.device, data.dtype)
             if storage_id(tensor) != storage_id(data) and not is_moved:
+                undone.state += [self.name] if differs(tensor.data, data) else []
                 tensor.data = data
-                undone.changed.append(self.name)
         if sample_of(self.data) != self.sample:
-            undone.changed.append(self.name)
+            is_model = isinstance(self.tensors[0], torch.nn.Parameter)
+            (undone.state if is_model else undone.others).append(self.name)
             if self.copies:
                 torch._foreach_copy_(self.data, self.copies)
             else:
@@ -170,11 +198,11 @@ class Rewind:
     def mark(self) -> Snapshot:
         """Records the state that `undo` returns to."""
         self.snapshot = self.state.snapshot()
-        size = sum(tensor.nbytes for tensor in tensors_in(self.snapshot.trees))
+        size = sum(tensor.nbytes for tensor in self.snapshot.shared)
         self.has_copies = 0 < size <= SMALL_STATE_BYTES
         self.summaries = {key: Summary.of(self.snapshot.trees[key]) for key in self.parts}
         if self.has_copies:
-            self.snapshot = self.state.snapshot(copies=True)
+            self.snapshot = self.snapshot.copied()
         self.settings = settings_of(self.state.optimizer)
         # A stop may save the weights before an iteration is undone, so copies would not help.
         self.models = [Parameters("the weights", self.weights, may_copy=False)]
@@ -186,7 +214,7 @@ class Rewind:
         self.models += [Parameters(name, tensors, may_copy) for name, tensors in uncopied]
         # A script may also replace a buffer.
         self.tables = [
-            (name_of(other), module._buffers, dict(module._buffers))
+            (name_of(other), module, dict(module._buffers))
             for other in self.other_models
             for module in eager_modules(other.model).values()
             if module._buffers
@@ -194,33 +222,38 @@ class Rewind:
         self.storages = {storage_id(data): one.name for one in self.models for data in one.data}
         moments = tensors_in(list(self.state.optimizer.state.values()))
         self.storages |= dict.fromkeys(map(storage_id, moments), "the optimizer's state")
-        return self.snapshot._replace(versions=[])
+        return self.snapshot._replace(shared=[])
 
     @contextmanager
-    def dropping_writes(self) -> Iterator[DroppingWrites]:
+    def dropping_writes(self, is_judging: bool = False) -> Iterator[DroppingWrites]:
         names = dict(self.storages)
         for key, part in self.parts.items():
             names |= dict.fromkeys(self.summaries[key].storages, name_of(part))
         names.pop(0, None)  # 0 is the `storage_id` of all sparse tensors.
         # A compiled kernel writes without the dispatcher. Older versions of torch have no stances.
         set_stance = getattr(torch.compiler, "set_stance", nullcontext)
-        with set_stance("force_eager"), DroppingWrites(names) as mode:
+        with set_stance("force_eager"), DroppingWrites(names, is_judging) as mode:
             yield mode
 
     def undo(self) -> Undone:
-        undone = Undone(changed=[], lost=[])
-        for name, buffers, saved_buffers in self.tables:
-            if restore(buffers, saved_buffers):
-                undone.changed.append(name)
+        undone = Undone()
+        for name, module, saved in self.tables:
+            now = dict(module._buffers)
+            if restore(module._buffers, saved):
+                keys = saved.keys() - module._non_persistent_buffers_set  # The others are caches.
+                undone.state += [name for key in keys if differs(now.get(key), saved[key])]
         for model in self.models:
             model.undo(undone)
         self.undo_settings(undone)
         for key, part in self.parts.items():
             before = self.summaries[key]
-            now = Summary.of(part.state_dict())
-            if now == before:
+            after = Summary.of(part.state_dict())
+            if after == before:
                 continue
-            undone.changed += [name_of(part)] if now.values != before.values else []
+            if after.values != before.values:
+                (undone.others if after.items > before.items else undone.state).append(
+                    name_of(part)
+                )
             # `load_state_dict` may keep the given tensors, and the script may then change them.
             convert = clone if self.has_copies else lambda _, leaf: leaf
             part.load_state_dict(map_leaves(self.snapshot.trees[key], "", convert))
@@ -239,19 +272,16 @@ class Rewind:
                 if new.get(name) == old[name]:
                     continue
                 rate = self.rates.get((index, name))
+                is_counter = type(old[name]) is type(new.get(name)) is int
                 if isinstance(old[name], float) and (index, name) not in self.suspected:
                     self.suspected.add((index, name))
                     self.rates[index, name] = Rate()
-                elif not isinstance(old[name], float) or (rate is not None and rate.is_used):
-                    undone.changed.append("the learning rate or another setting of the optimizer")
+                elif is_counter or (rate is not None and rate.is_used):
+                    undone.state.append("the learning rate or another setting of the optimizer")
                 else:
                     self.rates.pop((index, name), None)
         for group, saved in zip(optimizer.param_groups, self.snapshot.groups, strict=False):
             group.update(map_leaves(saved, "", clone))
-
-
-def clone(_: str, leaf: Any) -> Any:
-    return leaf.clone() if isinstance(leaf, Tensor) else leaf
 
 
 def name_of(part: Stateful) -> str:

@@ -14,7 +14,6 @@ from torch import Tensor, nn
 
 from .._base.exceptions import Unsavable
 from .._base.tensors import Memory, digest, memory_of, probe
-from .._process import warn
 from . import restorable
 from .wrappers import Subclass, is_record, separable_records, split_subclass
 
@@ -24,6 +23,8 @@ LOOP = "train_state.loop"
 OPTIONAL = "train_state.optional."
 # The key of what an optimizer keeps in `state` for no parameter, as MADGRAD does its step count.
 SHARED_STATE = "state_of_no_parameter"
+# Copying this much before each loop body takes milliseconds on any device.
+CHEAP_COPY_BYTES = 64 << 20
 
 
 class Stateful(Protocol):
@@ -44,12 +45,19 @@ class Entry(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """The state apart from the model. Its tensors are not copied."""
+    """The state apart from the model."""
 
     trees: dict[str, Any]
     groups: list[dict[str, Any]]
-    # The name, tensor and in-place change counter of each parameter, then of the other tensors.
-    versions: list[tuple[str, Tensor, int]]
+    # The tensors of `trees` that are no copies, so that the script may still change them.
+    shared: list[Tensor]
+
+    def copied(self) -> "Snapshot":
+        return Snapshot(map_leaves(self.trees, "", clone), self.groups, [])
+
+
+def clone(_: str, leaf: Any) -> Any:
+    return leaf.detach().clone() if isinstance(leaf, Tensor) else leaf
 
 
 def uncompiled(name: str) -> str:
@@ -176,18 +184,20 @@ class State:
         self.opened: list[tuple[Tensor, Tensor]] = []
         # While a loop body runs, the state from before it. A restart runs that body again.
         self.pinned: Snapshot | None = None
-        # Given the snapshot's tensor bytes, whether to copy: a body may change them, then pause.
-        self.needs_copies: Callable[[int], bool] | None = None
+        # The weights from before it. They are copied only once a body has changed them.
+        self.pinned_weights: dict[Tensor, Tensor] = {}
+        self.pins_weights = False
+        # Whether to copy the other tensors whatever that costs.
+        self.needs_copies: Callable[[], bool] = bool
+        # Further entries of the next skeleton.
+        self.remarks: dict[str, bool] = {}
 
-    def snapshot(self, copies: bool = False) -> Snapshot:
-        named = zip(self.names, self.parameters, strict=True)
-        versions = [(name, parameter, parameter._version) for name, parameter in named]
+    def snapshot(self) -> Snapshot:
+        shared: list[Tensor] = []
 
-        def note(name: str, value: Any) -> Any:
-            if isinstance(value, Tensor) and copies:
-                return value.detach().clone()
-            if isinstance(value, Tensor) and not value.is_inference():
-                versions.append((name, value, value._version))
+        def note(_: str, value: Any) -> Any:
+            if isinstance(value, Tensor):
+                shared.append(value)
             return value
 
         others = {key: part for key, part in self.parts.items() if key not in ("", "optimizer")}
@@ -196,14 +206,35 @@ class State:
             copy.deepcopy({key: value for key, value in group.items() if key != "params"})
             for group in self.optimizer.param_groups
         ]
-        return Snapshot(trees, groups, versions)
+        return Snapshot(trees, groups, shared)
 
     def pin(self) -> None:
+        """Copies the tensors that a loop body may change before a stop interrupts it."""
+        self.unpin()
         self.pinned = self.snapshot()
-        if self.needs_copies:
-            size = sum(tensor.nbytes for _, tensor, _ in self.pinned.versions[len(self.names) :])
-            if size and self.needs_copies(size):
-                self.pinned = self.snapshot(copies=True)
+        shared = self.pinned.shared
+        self.weights_probe, self.shared_probe = probe(self.weights()), probe(shared)
+        if shared and (self.needs_copies() or self.can_copy(shared)):
+            self.pinned = self.pinned.copied()
+        if self.pins_weights and self.can_copy(self.weights()):
+            self.pinned_weights = {one: one.detach().clone() for one in self.weights()}
+
+    def unpin(self) -> None:
+        self.pinned, self.pinned_weights = None, {}
+
+    def weights(self) -> list[Tensor]:
+        """Those that a body can change, which sharded ones are not."""
+        return self.parameters if isinstance(self.parts[""], nn.Module) else []
+
+    def can_copy(self, tensors: list[Tensor]) -> bool:
+        """Whether copies leave the body most of a GPU's free memory, and take little of a step."""
+        on_host = sum(one.nbytes for one in tensors if not one.is_cuda)
+        on_gpu = sum(one.nbytes for one in tensors) - on_host
+        if on_gpu > CHEAP_COPY_BYTES:
+            cached = torch.cuda.memory_reserved() - torch.cuda.memory_allocated()
+            if on_gpu > (torch.cuda.mem_get_info()[0] + cached) // 4:
+                return False
+        return on_host <= CHEAP_COPY_BYTES + sum(one.nbytes for one in self.weights() if one.is_cpu)
 
     def restore(self, snapshot: Snapshot) -> None:
         for key, tree in snapshot.trees.items():
@@ -211,19 +242,16 @@ class State:
         for group, saved in zip(self.optimizer.param_groups, snapshot.groups, strict=True):
             group.update(saved)
 
-    def probe(self) -> object:
-        """Changes with the tensors that a save would get now. A body cannot change sharded ones."""
-        tensors = [tensor for _, tensor, _ in (self.pinned or self.snapshot()).versions]
-        weights = self.parameters if isinstance(self.parts[""], nn.Module) else []
-        return probe(weights), probe(tensors[len(self.names) :])
+    def has_kept_tensors(self) -> bool:
+        """Whether a save would now get the tensors from before the latest body."""
+        if not self.pinned_weights and probe(self.weights()) != self.weights_probe:
+            return False
+        shared = (self.pinned or self.snapshot()).shared
+        return not shared or probe(shared) == self.shared_probe
 
-    def warn_if_changed(self) -> None:
-        for name, tensor, version in self.pinned.versions if self.pinned else ():
-            if tensor._version != version:
-                return warn(
-                    f"this checkpoint interrupts a loop body that has changed {name}, and a "
-                    "restart from it repeats that change: make it in after_update"
-                )
+    def watch_weights(self) -> None:
+        """A body that changes the weights, as to evaluate an EMA, is likely to do so again."""
+        self.pins_weights = self.pins_weights or probe(self.weights()) != self.weights_probe
 
     def collect(self) -> dict[str, Any]:
         """Moves the tensors of all state dicts (trees) to `tensors`, and returns the skeleton."""
@@ -232,6 +260,10 @@ class State:
         if self.pinned:
             groups = zip(trees["optimizer"]["param_groups"], self.pinned.groups, strict=False)
             trees["optimizer"]["param_groups"] = [now | before for now, before in groups]
+        if self.pinned_weights and isinstance(model := self.parts[""], nn.Module):
+            for key, tensor in model.state_dict(keep_vars=True).items():
+                if isinstance(tensor, Tensor) and tensor in self.pinned_weights:
+                    trees[""][key] = self.pinned_weights[tensor]
         by_index = trees["optimizer"]["state"]
         by_name = {self.names[i]: state for i, state in by_index.items() if type(i) is int}
         if shared := {key: state for key, state in by_index.items() if type(key) is not int}:
@@ -242,7 +274,8 @@ class State:
             trees[prefix] = map_leaves(trees[prefix], prefix, partial(extraction.take, prefix))
         self.tensors = extraction.tensors
         skeleton = {"trees": trees, "specs": extraction.specs, "fingerprint": self.fingerprint}
-        optional = {"omitted": self.omitted, "subclasses": extraction.subclasses}
+        optional = {"omitted": self.omitted, "subclasses": extraction.subclasses} | self.remarks
+        self.remarks = {}
         return skeleton | {key: value for key, value in optional.items() if value}
 
     def entries(self, skeleton: dict[str, Any]) -> list[Entry]:
@@ -268,7 +301,7 @@ class State:
             raise ValueError(f"only one of the script and the saved state has {sorted(differing)}")
         self.optimizer.state.clear()
         self.loading = skeleton
-        self.pinned = None
+        self.unpin()
         own = self.collect()["specs"]
         for name, spec in skeleton["specs"].items():
             dtype, shape, strides, on_cpu, _in_model = spec

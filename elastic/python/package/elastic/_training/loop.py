@@ -131,7 +131,7 @@ class Loop:
 
     def has_kept_tensors(self) -> bool:
         """Whether the latest body, which may have raised, has left the state's tensors whole."""
-        return self.script.state.probe() == self.probe
+        return self.script.state.has_kept_tensors()
 
     def updated_weights(self) -> list[tuple[Any, bytes]] | None:
         """`None` if this rank has missed a part of the step."""
@@ -152,7 +152,6 @@ class Loop:
         if not (self.turn.is_rollout and self.script.state.pinned):
             # A save during the body must get the state from before it, since a restart reruns it.
             self.script.state.pin()
-        self.probe = state.probe()
         self.modes = {module: module.training for module in self.script.trainable.modules}
         self.contexts.enter_context(self.script.between_steps())
         self.set_rank(self.turn.rank, is_new=True)
@@ -161,6 +160,7 @@ class Loop:
 
     def leave(self) -> None:
         self.contexts.close()
+        self.script.state.watch_weights()
         if self.restores_modes and not self.script.model.training:
             for module, mode in self.modes.items():
                 module.training = mode
@@ -187,7 +187,7 @@ class Loop:
         _callbacks.running = None
         # Copies and checkpoints leave a rollout out until its step is committed.
         if not self.turn.is_rollout:
-            self.script.state.pinned = None
+            self.script.state.unpin()
         self.paused, self.is_inside, self.is_abandoned = self.outcome, False, False
         self.is_closed |= self.has_departed
 
@@ -230,6 +230,7 @@ class Loop:
     def request(self, pause: Pause) -> None:
         """Pauses the body until Rust has served the request, perhaps in a later generation."""
         self.paused = pause
+        self.script.state.watch_weights()
         with self.script.serving():
             if not self.is_abandoned:
                 self.serve()

@@ -216,7 +216,7 @@ class RolloutStep(TrainingStep):
 
     def commit(self, metrics: list[Any], applied: bool) -> bool:
         data = self.data
-        self.loop.script.state.pinned = None  # From now on, checkpoints include the rollout.
+        self.loop.script.state.unpin()  # From now on, checkpoints include the rollout.
         data.trial = copy_to_host(data.generated[0])
         if data.offset + data.micro_batches >= data.period:
             data.generated = []
