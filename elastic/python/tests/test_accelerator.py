@@ -1,5 +1,6 @@
 """`elastic.Accelerator`. test_loops.py and test_generated.py compare it with DDP."""
 
+import copy
 import itertools
 import json
 import os
@@ -7,6 +8,7 @@ import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import accelerate
@@ -88,7 +90,11 @@ def prepared(**options: Any) -> tuple[Any, Any, Any, Any]:
 
 
 def train(
-    after_backward: str = "", loss: str = "model(x).mean()", each_epoch: str = "", **options: Any
+    after_backward: str = "",
+    loss: str = "model(x).mean()",
+    each_epoch: str = "",
+    after_step: str = "",
+    **options: Any,
 ) -> Any:
     accelerator, model, optimizer, loader = prepared(**options)
     for _ in accelerator.epochs(2):
@@ -98,6 +104,7 @@ def train(
                 accelerator.backward(eval(loss))
                 exec(after_backward)
                 optimizer.step()
+                exec(after_step)
                 optimizer.zero_grad()
     return model.state_dict()
 
@@ -173,8 +180,6 @@ SHARE = "DATA[accelerator.process_index :: accelerator.num_processes]"
     [
         ({"after_backward": "nn.utils.clip_grad_norm_(model.parameters(), 3)"}, "where it is zero"),
         ({"after_backward": "accelerator.clip_grad_norm_(model.parameters(), 3)"}, "whole step"),
-        ({"after_backward": "model.bias.data.add_(1)"}, "<string>:1: the loop changes the weights"),
-        ({"after_backward": LOWER_RATE}, "the loop changes the learning rate"),
         ({"after_backward": "accelerator.save_state('out')"}, "save_state does nothing"),
         ({"loss": "optimizer.zero_grad() or model(x).mean()"}, "drops all but the last batch"),
         ({"devices": 2, "each_epoch": GATHERED}, "gather returns this rank's values"),
@@ -185,6 +190,139 @@ SHARE = "DATA[accelerator.process_index :: accelerator.num_processes]"
 def test_what_cannot_be_the_same_gets_a_warning(arguments: Any, message: str, capfd: Any) -> None:
     train(**arguments)
     assert message in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ("model.bias.data.add_(1)", "<string>:1: the loop changes the weights"),
+        ("model.bias.data = model.bias.data / 2", "the loop changes the weights"),
+        (LOWER_RATE, "the loop changes the learning rate"),
+    ],
+)
+def test_a_change_for_each_batch_is_refused(change: str, message: str) -> None:
+    with pytest.raises(TypeError, match=f"{message}.* under `if accelerator.sync_gradients:`"):
+        train(change)
+    train(f"if accelerator.sync_gradients: {change}")
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "model.bias.data.clamp_(-0.45, 0.45)",
+        "model.bias.data = model.bias.data.clamp(-0.45, 0.45)",
+        "optimizer.param_groups[0]['lr'] = accelerator.completed_steps // 2 * 0.1 or 0",
+    ],
+)
+def test_a_change_without_further_effect_is_that_of_one_a_step(change: str, capfd: Any) -> None:
+    guarded = train(after_step=f"if accelerator.sync_gradients: {change}")
+    assert_same(train(after_step=change), guarded, tolerance=0)
+    assert not torch.equal(guarded["bias"], train()["bias"])
+    assert "warning" not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("is_registered", [False, True])
+def test_an_average_for_each_batch_is_refused_but_a_log_is_not(is_registered, capfd: Any) -> None:
+    accelerator, model, optimizer, loader = prepared()
+    ema, log = copy.deepcopy(model).requires_grad_(False), Counts()
+    accelerator.register_for_checkpointing(log, *[ema] * is_registered)
+    with pytest.raises(TypeError, match="changes (a Linear|ema.bias) for each batch"):
+        for _ in accelerator.epochs(1):
+            for x in loader:
+                with accelerator.accumulate(model):
+                    accelerator.backward(model(x).mean())
+                    optimizer.step()
+                log.values.append(1)
+                ema.bias.lerp_(model.bias.detach(), 0.01)
+    assert "a Counts depends on the batches of one rank" in capfd.readouterr().err
+
+
+EACH_BATCH = """
+import torch, elastic
+accelerator = elastic.Accelerator(devices=1, gradient_accumulation_steps=2)
+model = torch.nn.Linear(1, 1)
+parts = torch.optim.SGD(model.parameters()), torch.utils.data.DataLoader(torch.ones(20, 1))
+model, optimizer, loader = accelerator.prepare(model, *parts)
+for epoch in accelerator.epochs(1):
+    for x in loader:
+        with accelerator.accumulate(model):
+            accelerator.backward(model(x).mean())
+            optimizer.step()
+            optimizer.param_groups[0]["lr"] *= 0.9
+"""
+
+
+def test_campaign_a_change_for_each_batch_is_refused_if_each_rank_has_one_batch() -> None:
+    Path("train.py").write_text(EACH_BATCH)
+    output = run(2, "--min-nodes=2", "--metrics.log_freq=1", "train.py").finish(3)
+    assert "the loop changes the learning rate" in output and not re.search(r"step +3/", output)
+
+
+def run_file(code: str, **variables: object) -> None:
+    """The checks that read the source need a file."""
+    file = Path("train.py").absolute()
+    file.write_text(code)
+    exec(compile(code, file, "exec"), {"torch": torch, "DATA": DATA, **variables})
+
+
+ENUMERATES = """
+accelerator, model, optimizer, loader = parts
+for epoch in accelerator.epochs(1):
+    for index, x in enumerate(loader):
+        loss = model(x).mean()
+        done = epoch * len(loader) + index
+        {}
+        accelerator.backward(loss)
+        optimizer.step()
+        loss = loss.item() / (index + 1)
+"""
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        "for group in optimizer.param_groups: group['lr'] = 1 / (1 + done)",
+        "loss *= min(1, done / 9)",
+        "scheduler.step(epoch + index / len(loader))",
+        "lr_sched.adjust_learning_rate(optimizer, done)",
+    ],
+)
+def test_an_update_that_follows_the_index_of_enumerate_is_refused(use: str) -> None:
+    with pytest.raises(ValueError, match=r"train.py:\d: the update depends on index"):
+        run_file(ENUMERATES.format(use), parts=prepared(gradient_accumulation_steps=1))
+
+
+def test_the_index_of_enumerate_may_be_logged() -> None:
+    use = "loss = loss.to(non_blocking=index == 0); print(done, optimizer.param_groups[0]['lr'])"
+    run_file(ENUMERATES.format(use), parts=prepared(gradient_accumulation_steps=1))
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "rows = DATA[accelerator.process_index :: accelerator.num_processes]",
+        "rows = rows.shard(\n  accelerator.num_processes,\n  index=accelerator.process_index)",
+        "rank, size = torch.distributed.get_rank(), 2\nrows = DATA.chunk(size)[rank]",
+    ],
+)
+def test_data_that_is_divided_by_the_rank_is_refused(code: str) -> None:
+    rows = SimpleNamespace(shard=lambda *_, **__: None)
+    with pytest.raises(ValueError, match="divides data by the rank.* all of the data"):
+        run_file(code, accelerator=prepared(devices=2)[0], rows=rows)
+    run_file(
+        code.replace("torch.distributed.get_rank()", "0"), accelerator=prepared()[0], rows=rows
+    )
+
+
+def test_other_uses_of_the_rank_get_no_warning(capfd: Any) -> None:
+    code = """
+print(f"{accelerator.process_index} of {accelerator.num_processes}")
+torch.utils.data.DistributedSampler(DATA, accelerator.num_processes, accelerator.process_index)
+if torch.distributed.get_rank() == 0:
+    seed = 1 + accelerator.process_index
+"""
+    run_file(code, accelerator=prepared(devices=2)[0])
+    assert "warning" not in capfd.readouterr().err
 
 
 def test_a_change_that_cannot_be_undone_is_refused() -> None:

@@ -11,7 +11,7 @@ from harness import ROOT
 TABLE = ROOT / "chaos-tests/warnings.tsv"
 CLASSES = {"speed", "harmless", "chosen", "stored", "guess", "fault", "relay"}
 # Lower it with each fix. Never raise it: do the right thing by default, or refuse the job.
-FAULTS = 4
+FAULTS = 2
 # Nor raise this one: find out whether the result is wrong, or say nothing.
 GUESSES = 38
 

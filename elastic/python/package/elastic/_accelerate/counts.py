@@ -1,4 +1,4 @@
-"""Warns of code that relies on the number of processes, or on a rank's number of iterations.
+"""Finds code that relies on the number of processes, or on a rank's number of iterations.
 
 Outside a micro-batch, every rank has all of the data, but `num_processes` is still `devices`,
 because scripts also size their schedules by it. So dividing work or a gathered value is a mistake.
@@ -10,13 +10,19 @@ import re
 from types import FrameType
 from typing import TYPE_CHECKING
 
-from .._base.source import LOOPS, enclosing, is_library, place_of, variables
+from .._base.division import may_divide
+from .._base.source import LOOPS, enclosing, in_scope, is_library, place_of, variables
 from .._inspection.processes import COLLECTIVES
 
 if TYPE_CHECKING:
     from .accelerator import Accelerator
 
 COMPARISON = re.compile(r"num_processes\s*[<>=!]")
+# What an assignment or a call changes, if its values decide the update.
+SETTINGS = re.compile(r".*(group|\bg|\bpg)\w*(\[.*\])?\['(lr|weight_decay|momentum)'\]")
+UPDATES = re.compile(
+    r".*(accelerator\.backward|sched\w*\.step(_update)?|\b(adjust|set)_(lr|learning_rate))"
+)
 
 
 class ProcessCounts:
@@ -32,6 +38,8 @@ class ProcessCounts:
         driver = self.accelerator._driver
         # `tape` is set only during a micro-batch.
         if processes.size() == 1 or processes.tape or is_library(caller):
+            return
+        if name == "process_index" and not may_divide(caller, processes.rank is None):
             return
         line = linecache.getline(caller.f_code.co_filename, caller.f_lineno)
         if name == "num_processes" and COMPARISON.search(line):
@@ -64,4 +72,33 @@ def used_index(frame: FrameType) -> str | None:
         return None
     index = ast.unparse(loop.target.elts[0])
     is_used = any(index in variables(statement) for statement in loop.body)
-    return index if is_used and "enumerate(" in ast.unparse(loop.iter) else None
+    if not (is_used and "enumerate(" in ast.unparse(loop.iter)):
+        return None
+    if line := decided_by(index, loop):
+        raise ValueError(
+            f"{frame.f_code.co_filename}:{line}: the update depends on {index}, which counts the "
+            "iterations of one rank, and so changes with the number of nodes and with a restart: "
+            "use accelerator.completed_steps"
+        )
+    return index
+
+
+def decided_by(index: str, loop: ast.For) -> int | None:
+    """The line where a value that comes from the index reaches the loss or the learning rate."""
+    derived = {index}
+    for node in in_scope(ast.Module(loop.body, [])):
+        if isinstance(node, ast.Assign | ast.AugAssign):
+            target = node.targets[0] if isinstance(node, ast.Assign) else node.target
+            names = {target.id} if isinstance(target, ast.Name) else set()
+            # A flag such as `verbose=index == 0` may change no value.
+            flags = (variables(one) for one in ast.walk(node.value) if isinstance(one, ast.Compare))
+            if variables(node.value).difference(*flags) & derived:
+                derived |= names
+                if SETTINGS.fullmatch(ast.unparse(target)):
+                    return node.lineno
+            elif isinstance(node, ast.Assign):
+                derived -= names
+        elif isinstance(node, ast.Call) and UPDATES.fullmatch(ast.unparse(node.func)):
+            if variables(node) & derived:
+                return node.lineno
+    return None

@@ -21,7 +21,7 @@ from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader, DistributedSampler
 from torch.utils.weak import WeakIdKeyDictionary
 
-from .._base import presence
+from .._base import division, presence
 from .._base.patching import patched
 from .._base.source import compares_with_literal, is_library, names_in, place_of
 from .._data import batches
@@ -309,7 +309,7 @@ class Processes:
         return site
 
     def note_rank(self, caller: FrameType) -> None:
-        if self.size() > 1 and not self.tape:
+        if self.size() > 1 and not self.tape and division.may_divide(caller, self.rank is None):
             self.warn_once(
                 f"torch.distributed.get_rank at {place_of(caller)} answers for {self.devices} "
                 "devices, but the other ranks may not exist: do not divide data or work by it"
