@@ -197,6 +197,14 @@ def test_a_per_process_variable_is_neither_sent_nor_named(monkeypatch):
         elastic.per_process([])
 
 
+def test_a_variable_with_a_secret_of_the_arguments_is_not_saved(monkeypatch):
+    monkeypatch.setattr("_elastic.console.secrets", ["planted-secret"])
+    setup = "token = 'planted-secret'; log = []; count = 0"
+    _, tracker = train(setup, ["log.append(f'{token=}'); token = ''; count += 1"], monkeypatch)
+    assert "planted" not in repr(tracker.state_dict())
+    assert tracker.reports.named == {"script.log"} and ("script", "count") in tracker.saved
+
+
 class Operations(TorchDispatchMode):
     def __init__(self):
         super().__init__()

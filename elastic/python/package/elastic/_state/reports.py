@@ -14,8 +14,8 @@ STATEFUL = "put it in a module or another object with state_dict() and load_stat
 
 class Reason(Enum):
     NOT_SAVED = (
-        "training changes {names}, which elastic cannot save: it is not plain data, or has more "
-        f"than {nodes.MAX_VALUE_BYTES >> 10} KiB or {nodes.MAX_ITEMS:,} items. "
+        "training changes {names}, which elastic cannot save: it is not plain data, or has a "
+        f"secret, or more than {nodes.MAX_VALUE_BYTES >> 10} KiB or {nodes.MAX_ITEMS:,} items. "
         "A rank that joins or restarts has only the initial value. {advice}"
     )
     NOT_INSPECTED = (

@@ -8,7 +8,7 @@ import textwrap
 from collections.abc import Iterable
 from contextlib import suppress
 
-from _elastic import launch
+from _elastic import console, launch
 
 from .._base.exceptions import is_out_of_memory
 from .._process import note, warn
@@ -137,7 +137,7 @@ class Restored:
 def is_argument(value: object) -> bool:
     """Whether a command line could have given the value. NaN and clock readings never repeat."""
     is_plain = type(value) in (bool, int, float, type(None)) and value == value
-    is_plain |= type(value) is str and len(value) <= MAX_TEXT
+    is_plain |= type(value) is str and len(value) <= MAX_TEXT and console.mask(value) == value
     return is_plain and not local.is_reading(value, local.STARTED - local.STARTUP_SECONDS)
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 
-from _elastic import launch
+from _elastic import console, launch
 
 from .._base.exceptions import Unsavable
 from .._base.tensors import tensors_in
@@ -73,6 +73,8 @@ class Weights:
         """The slot's entry, where `small` has its value as bytes, if that is possible."""
         tracker, (path, old, new) = self.tracker, change
         is_saved = self.is_saved(path)
+        if small and any(secret.encode() in small.data for secret in console.secrets):
+            return None
         if small and (small.alias or not isinstance(new, Tensor) or not new.ndim):
             return small
         if small and not is_saved:
