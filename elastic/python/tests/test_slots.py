@@ -197,6 +197,18 @@ def test_a_per_process_variable_is_neither_sent_nor_named(monkeypatch):
         elastic.per_process([])
 
 
+def test_what_libraries_change_by_themselves_is_not_named(monkeypatch):
+    from elastic._state.reports import Reason
+
+    setup = "class Metric:\n __module__ = 'evaluate_modules.accuracy'\n"
+    setup += "metric = Metric(); metric.locks = [object()]; config = Meter()"
+    step = "metric.locks = [object()]; config.dtype = 'float32'; config.count = 1"
+    _, tracker = train(setup, [step], monkeypatch)
+    for path in tracker.saved:
+        tracker.reports.add(Reason.MAIN_LOST, tracker.walk, path)
+    assert tracker.reports.named == {"script.config.count"}
+
+
 def test_a_variable_with_a_secret_of_the_arguments_is_not_saved(monkeypatch):
     monkeypatch.setattr("_elastic.console.secrets", ["planted-secret"])
     setup = "token = 'planted-secret'; log = []; count = 0"

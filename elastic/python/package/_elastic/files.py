@@ -64,7 +64,7 @@ def watch_writes(report: Callable[[str, Path], object]) -> None:
     It leaves out hidden folders, such as caches, and what `tempfile` has made.
     """
     home = Path.cwd()
-    ignored = {Path("/dev"), Path("/proc"), Path(sys.prefix)}
+    ignored = {Path("/dev"), Path("/proc"), Path(sys.prefix), Path(sys.pycache_prefix or "/dev")}
 
     def hook(event: str, arguments: tuple[Any, ...]) -> None:
         if event not in WATCHED:  # Each call of `id` is an event too.

@@ -75,7 +75,7 @@ def set_script_seed(seed: int | None) -> None:
     if not is_chosen and manual not in (None, seed, adopted_seed):
         warn(
             f"torch.manual_seed({manual}) does not change the order of samples or dropout in a "
-            "job that has begun: add --fresh to start another"
+            "job that has begun: to start another, add --fresh without checkpoint.load_step"
         )
 
 

@@ -17,6 +17,7 @@ folder = sys.argv[1]
 os.makedirs(folder, exist_ok=True)
 os.chdir(folder)
 Path("notes.txt").write_text("every process writes this")
+Path(f"events.{os.getpid()}.0").write_text("only this process writes this")
 words = list({"pack", "my", "box", "with", "five", "dozen", "liquor", "jugs"})
 lengths = torch.tensor([float(len(word)) for word in words])
 

@@ -97,7 +97,10 @@ def build(driver: "Driver") -> tuple[Script, dict[str, str]]:
         if not (run and run.stored):
             check_no_checkpoints(accelerator.project_configuration)
         if type(sampler_of(data.loader)).__name__ not in STOCK_ORDER:
-            warn("the order of samples and dropout follow elastic's seeds, and not Accelerate's")
+            warn(
+                "the order of samples and dropout follow elastic's seeds, and not Accelerate's. "
+                "For its order, set use_seedable_sampler=True"
+            )
     return script, keys
 
 

@@ -12,6 +12,7 @@ from types import CodeType, FrameType, FunctionType
 
 # Packages whose use of processes and of training state is known.
 LIBRARIES = {"elastic", "_elastic", "torch", "transformers", "trl", "accelerate", "peft"}
+LIBRARIES |= {"evaluate_modules"}  # The metrics that `evaluate.load` copies into its cache.
 # The path of an installed module contains one of these.
 INSTALLED = (sysconfig.get_path("stdlib"), "site-packages", "dist-packages")
 SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)

@@ -10,6 +10,8 @@ from . import nodes
 from .walk import Path, Walk
 
 STATEFUL = "put it in a module or another object with state_dict() and load_state_dict()"
+# transformers and Accelerate set these themselves, in each process alike or whenever they save.
+DERIVED = ("config.problem_type", "config.dtype", "config.architectures", "project.iteration")
 
 
 class Reason(Enum):
@@ -65,7 +67,7 @@ class Reports:
         name = walk.label(path)
         # A slot that is saved may need another warning later.
         key = f"{name} is saved" if reason is Reason.MAYBE_LOCAL else name
-        if key not in self.named and len(self.named) < nodes.MAX_ITEMS:
+        if not (key in self.named or name.endswith(DERIVED)) and len(self.named) < nodes.MAX_ITEMS:
             self.named.add(key)
             self.rank_dependent |= {name} if reason is Reason.UNSHARED else set()
             self.pending[reason].append(name)

@@ -25,7 +25,7 @@ from .guards import is_guard, own_source
 from .layers import Layers
 from .liveness import live_variables
 from .nodes import ABSENT, SCALARS
-from .reports import Reason, Reports
+from .reports import DERIVED, Reason, Reports
 from .restored import Restored, is_excluded
 from .views import Locals, RequiresGrad, SomeAttributes, Variables
 from .walk import Bounds, Change, Path, Walk, differences, is_handle
@@ -290,11 +290,9 @@ class Tracker:
             is_item = isinstance(entries.get(walk, change.path[:-1]), dict)
             self.caches.add(change.path[:-1] if is_item else change.path)
             return False
-        # transformers infers this from the labels, in each process alike.
-        if change.path[-2:] == ("config", "problem_type") and change.old is None:
-            return False
         is_activation = isinstance(change.new, Tensor) and change.new.grad_fn is not None
         is_harmless = is_activation or is_handle(change.new) or self.is_temporary(change.path)
+        is_harmless |= walk.label(change.path).endswith(DERIVED)
         return not (is_harmless or is_excluded(change.path) or local.is_timer(change, since))
 
     def check(self) -> None:

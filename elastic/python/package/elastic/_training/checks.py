@@ -121,6 +121,7 @@ def check_script(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         for path, event in (run.overwrites.items() if run else ())
         if run and event in ("open", "shutil.rmtree") and path.exists()
         if path.is_relative_to(run.home) or not path.is_relative_to(tempfile.gettempdir())
+        if f".{os.getpid()}." not in path.name  # TensorBoard gives each process its own file.
     ]
     if paths:
         warn(
