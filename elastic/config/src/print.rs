@@ -59,6 +59,7 @@ impl Resolved {
         let follows = match (key.section, key.name) {
             ("training", "seq_len") => config.sft.enable && (is_default || is_unset && is_context),
             ("lr_scheduler", "warmup_steps" | "start_step") => is_default,
+            ("optimizer", "lr") => is_default && config.loads_weights(),
             ("validation", "freq" | "steps") => is_default && config.validation.enable,
             ("checkpoint", "keep_best") => {
                 return is_default && (config.validation.enable || config.is_script());
@@ -96,6 +97,10 @@ impl Resolved {
                 let name = key.full_name();
                 let (own, found) = ((key.get)(&self.config), fitted.map(key.get));
                 let mut origin = self.origins.get(&name).unwrap_or(&Origin::Default).to_string();
+                let own = match &found {
+                    Some(rate) if name == "optimizer.lr" && self.follows_job(key) => rate.clone(),
+                    _ => own,
+                };
                 if let Some(found) = found.filter(|it| FITTED.contains(&&*name) && *it != own) {
                     origin += &format!("; the data makes it {found}");
                 }

@@ -65,6 +65,7 @@ def test_trained_weights_get_a_rate_for_fine_tuning_unless_a_stored_job_has_anot
 
     line = f"{TUNE} --training.steps 1"
     assert [rate(line), rate(f"{line} --lora.r 2")] == [2e-5, 2e-4]
+    assert "\n# lr = " in elastic(f"{line} --print-config")
     assert rate("run --training.dataset_path text.txt --training.seq_len 16") == 8e-4
     first = result(elastic(f"{line} --optimizer.lr 8e-4"))
     assert result(elastic(line)) == first and rate(line) == 8e-4

@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Result, bail};
 use config::{Config, Resolved, Start};
 use datasets::TokenFile;
-use hub::{left_out, weights};
+use hub::{CONFIG_FILE, assets, left_out, weights};
 use job::model::Moe;
 
 use super::{dataset, frozen, initial, schedule, validation};
@@ -47,7 +47,7 @@ pub(super) fn apply(resolved: &mut Resolved, start: &Start, is_standalone: bool)
     }
     // A seed checkpoint has neither a schedule nor data of its own.
     let earlier = start.earlier_job().filter(|job| !job.checkpoint.create_seed_checkpoint);
-    fit_rate(resolved, start, earlier);
+    fit_rate(resolved, earlier);
     fit_warmup(resolved, earlier);
     earlier.inspect(|job| fit_schedule_start(resolved, start, job));
     fit_validation(resolved, earlier.filter(|job| job.validation.enable));
@@ -138,8 +138,7 @@ fn fit_balance(config: &mut Config, start: &Start, earlier: Option<&Config>) {
 }
 
 /// The key's default is for random weights, and would wreck trained ones.
-fn fit_rate(resolved: &mut Resolved, start: &Start, earlier: Option<&Config>) {
-    let Resolved { config, origins, .. } = resolved;
+fn fit_rate(Resolved { config, origins, .. }: &mut Resolved, earlier: Option<&Config>) {
     if origins.contains_key(RATE) {
         return;
     }
@@ -147,16 +146,20 @@ fn fit_rate(resolved: &mut Resolved, start: &Start, earlier: Option<&Config>) {
         Some(job) if job.loads_weights() || config.loads_weights() => {
             config.optimizer.lr = job.optimizer.lr;
         }
-        None if is_fine_tune(config, start) => {
+        None if is_fine_tune(config) => {
             config.optimizer.lr = config::fine_tuning_rate(config.uses_lora());
         }
         _ => {}
     }
 }
 
-/// Another job's weights may be a seed checkpoint, or begin the next stage of its pretraining.
-fn is_fine_tune(config: &Config, start: &Start) -> bool {
-    let is_imported = || matches!(start, Start::New) && job_of_weights(config).is_none();
+/// Other weights may be a seed checkpoint, or begin the next stage of a pretraining.
+fn is_fine_tune(config: &Config) -> bool {
+    // `ckpt from-hf` writes the model's files into the checkpoint, and a job beside it.
+    let is_imported = || {
+        let source = config.initial_source().ok().flatten();
+        source.and_then(|it| assets::read(&it).ok()).is_some_and(|it| it.contains_key(CONFIG_FILE))
+    };
     let is_tuned = config.checkpoint.initial_load_in_hf || config.sft.enable || config.uses_lora();
     config.loads_weights() && (is_tuned || is_imported())
 }
