@@ -238,3 +238,4 @@ def test_a_fine_tune_on_one_of_several_nodes_trains_alone_only_if_told_to(
     line = "finetune model --data data.jsonl --training.steps 1"
     assert "give all of them --min-nodes 2, or train alone" in elastic(line, 2)
     assert "finished: step 1" in elastic(f"{line} --nodes 1")
+    assert "from step 1" in elastic(f"{line} --job.reconfigure".replace("steps 1", "steps 2"))

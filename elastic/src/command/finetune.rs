@@ -1,5 +1,7 @@
 //! `elastic finetune` and `elastic pretrain`: `elastic run` with LitGPT's flags and defaults.
 
+use std::path::Path;
+
 use anyhow::Result;
 use clap::Arg;
 use common::print::quoted;
@@ -242,6 +244,12 @@ fn unknown_flag(command: &str, flag: &str) -> String {
     format!("`elastic {command}` has no flag {flag}: {}", flag_advice(flag, finetunes, &others))
 }
 
+/// Whether the command continues a job that it has trained alone on this machine.
+fn resumes_standalone(run: &RunArgs) -> bool {
+    let Some(Value::Text(folder)) = Keys(&run.keys()).get("job.dump_folder") else { return false };
+    !run.fresh && launch::allocation::is_member(&Path::new(&folder).join("nodes/n1"))
+}
+
 /// Adds the translated `flags` to `run`, and makes it standalone if nothing suggests other nodes.
 fn add_keys(run: &mut RunArgs, flags: &[(String, String)], finetunes: bool) -> Result<()> {
     let translate = if finetunes { finetune_keys } else { pretrain_keys };
@@ -271,7 +279,8 @@ fn add_keys(run: &mut RunArgs, flags: &[(String, String)], finetunes: bool) -> R
         || run.tensor_port.is_some();
     // `--nodes 1` also trains alone where the scheduler's variables are invalid.
     let is_alone = max == Some(Value::Integer(1));
-    let is_scheduled = || match launch::allocation::is_one_of_many(!is_alone) {
+    let follows_hint = !is_alone && !resumes_standalone(run);
+    let is_scheduled = || match launch::allocation::is_one_of_many(follows_hint) {
         Err(_) if is_alone => Ok(false),
         known => known,
     };
