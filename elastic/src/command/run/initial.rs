@@ -71,10 +71,14 @@ pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>> {
 
 /// Takes a `Trainer`'s best model along from the folder that a rollback to `step` has set aside.
 fn keep_best_model(step: &Path, folder: &Folder) -> Result<()> {
-    if let Some(earlier) = step.parent().filter(|_| !folder.is_bucket())
-        && let Some(name) = folders::best_model(earlier)
-    {
-        folders::upload(&earlier.join(&name), folder.root(), &name, Duration::ZERO)?;
+    let Some(earlier) = step.parent().filter(|_| !folder.is_bucket()) else { return Ok(()) };
+    let Some(name) = folders::best_model(earlier) else { return Ok(()) };
+    let model = earlier.join(&name);
+    // Its name has the Trainer's step, which may count from another origin than the job's.
+    let pointer = fs::read(model.join("elastic.json")).unwrap_or_default();
+    let pointer: serde_json::Value = serde_json::from_slice(&pointer).unwrap_or_default();
+    if pointer["step"].as_u64() <= step.file_name().and_then(|name| step_of(name.to_str()?)) {
+        folders::upload(&model, folder.root(), &name, Duration::ZERO)?;
     }
     Ok(())
 }
