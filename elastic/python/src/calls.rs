@@ -105,6 +105,7 @@ calls! {
 
         fn list_state() -> (Vec<u8>, Vec<Entry>);
         fn open_tensors(names: Vec<String>) -> Vec<Memory>;
+        fn is_torn() -> bool;
         fn before_save();
         fn describe_save() -> (Vec<String>, Vec<String>, Option<String>);
         fn expect_frozen(skeleton: Vec<u8>, description: Option<String>) -> Vec<String>;

@@ -48,6 +48,10 @@ impl<S: Strategy> ScriptTrainer<S> {
         let Progress { step, samples, non_finite, tokens, loss, loss_chain, .. } = self.progress();
         let Progress { validated, stop, body, .. } = self.progress();
         self.progress.iter_mut().for_each(|progress| progress.save = false);
+        // Such a checkpoint would repeat the change. Another rank or an earlier one has the state.
+        if self.replica.is_torn()? {
+            restart("a save interrupts a loop body that has changed a large tensor");
+        }
         if self.rank == 0 {
             self.replica.before_save()?;
         }

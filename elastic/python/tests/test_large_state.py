@@ -213,11 +213,11 @@ def test_campaign_a_stop_in_an_evaluation_repeats_no_update(swaps):
     assert "from step 3" in output and result(output) == quiet
 
 
-def test_campaign_a_checkpoint_with_swapped_weights_is_not_resumed():
+def test_campaign_swapped_weights_are_not_saved():
     """The weights have no copy yet when a body first changes them."""
     quiet, resume = stopped_in_a_body(1, 2)
-    assert "that change would be made twice" in resume().finish(3)
-    assert result(resume("--fresh", "--checkpoint.load_step=1").finish()) == quiet
+    output = resume().finish()
+    assert "from step 1" in output and result(output) == quiet
 
 
 AVERAGES = {

@@ -30,22 +30,18 @@ def start(function: str = "steps", **options: Any) -> tuple[Any, Any]:
     return model, getattr(elastic, function)(*job, **sizes | options)
 
 
-def test_a_save_in_a_body_has_the_tensors_from_before_it_or_cannot_be_resumed() -> None:
+def test_a_save_in_a_body_has_the_tensors_from_before_it_or_is_torn() -> None:
     ema = nn.Linear(1, 1).requires_grad_(False)
     model, steps = start(state={"ema": ema})
     for step in steps:
         script, before = step._loop.script, [ema.bias.clone(), model[0].bias.detach().clone()]
         ema.bias.data += 1
         model[0].bias.data += step.step > 1
-        script.before_save()
-        skeleton, _ = script.list_state()
-        if step.step == 2:
-            with pytest.raises(ValueError, match="would be made twice.*--job.reconfigure"):
-                script.expect_frozen(skeleton, None)
-            continue
-        script.expect_frozen(skeleton, None)
+        script.state.watch_changes()
+        assert script.is_torn() == (step.step == 2)
+        script.list_state()
         saved = [script.state.tensors[name] for name in ("train_state.user.ema.bias", "0.bias")]
-        assert all(map(torch.equal, saved, before))
+        assert all(map(torch.equal, saved, before)) == (step.step != 2)
 
 
 @pytest.mark.parametrize("shard", [False, True])

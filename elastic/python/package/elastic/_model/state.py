@@ -24,7 +24,7 @@ OPTIONAL = "train_state.optional."
 # The key of what an optimizer keeps in `state` for no parameter, as MADGRAD does its step count.
 SHARED_STATE = "state_of_no_parameter"
 # Copying this much before each loop body takes milliseconds on any device.
-CHEAP_COPY_BYTES = 64 << 20
+CHEAP_COPY_BYTES = 16 << 20
 
 
 class Stateful(Protocol):
@@ -184,13 +184,11 @@ class State:
         self.opened: list[tuple[Tensor, Tensor]] = []
         # While a loop body runs, the state from before it. A restart runs that body again.
         self.pinned: Snapshot | None = None
-        # The weights from before it. They are copied only once a body has changed them.
         self.pinned_weights: dict[Tensor, Tensor] = {}
-        self.pins_weights = False
+        # Whether a body has changed the weights, or the other tensors, before a stop could save.
+        self.pins_weights = self.pins_shared = False
         # Whether to copy the other tensors whatever that costs.
         self.needs_copies: Callable[[], bool] = bool
-        # Further entries of the next skeleton.
-        self.remarks: dict[str, bool] = {}
 
     def snapshot(self) -> Snapshot:
         shared: list[Tensor] = []
@@ -214,7 +212,10 @@ class State:
         self.pinned = self.snapshot()
         shared = self.pinned.shared
         self.weights_probe, self.shared_probe = probe(self.weights()), probe(shared)
-        if shared and (self.needs_copies() or self.can_copy(shared)):
+        is_cheap = sum(one.nbytes for one in shared) <= CHEAP_COPY_BYTES
+        if shared and (
+            is_cheap or self.needs_copies() or self.pins_shared and self.can_copy(shared)
+        ):
             self.pinned = self.pinned.copied()
         if self.pins_weights and self.can_copy(self.weights()):
             self.pinned_weights = {one: one.detach().clone() for one in self.weights()}
@@ -249,9 +250,11 @@ class State:
         shared = (self.pinned or self.snapshot()).shared
         return not shared or probe(shared) == self.shared_probe
 
-    def watch_weights(self) -> None:
-        """A body that changes the weights, as to evaluate an EMA, is likely to do so again."""
+    def watch_changes(self) -> None:
+        """A body that changes tensors and then waits, as to evaluate an EMA, will do so again."""
         self.pins_weights = self.pins_weights or probe(self.weights()) != self.weights_probe
+        if not self.pins_shared and self.pinned and self.pinned.shared:
+            self.pins_shared = probe(self.pinned.shared) != self.shared_probe
 
     def collect(self) -> dict[str, Any]:
         """Moves the tensors of all state dicts (trees) to `tensors`, and returns the skeleton."""
@@ -274,8 +277,7 @@ class State:
             trees[prefix] = map_leaves(trees[prefix], prefix, partial(extraction.take, prefix))
         self.tensors = extraction.tensors
         skeleton = {"trees": trees, "specs": extraction.specs, "fingerprint": self.fingerprint}
-        optional = {"omitted": self.omitted, "subclasses": extraction.subclasses} | self.remarks
-        self.remarks = {}
+        optional = {"omitted": self.omitted, "subclasses": extraction.subclasses}
         return skeleton | {key: value for key, value in optional.items() if value}
 
     def entries(self, skeleton: dict[str, Any]) -> list[Entry]:

@@ -160,7 +160,6 @@ class Loop:
 
     def leave(self) -> None:
         self.contexts.close()
-        self.script.state.watch_weights()
         if self.restores_modes and not self.script.model.training:
             for module, mode in self.modes.items():
                 module.training = mode
@@ -230,7 +229,7 @@ class Loop:
     def request(self, pause: Pause) -> None:
         """Pauses the body until Rust has served the request, perhaps in a later generation."""
         self.paused = pause
-        self.script.state.watch_weights()
+        self.script.state.watch_changes()
         with self.script.serving():
             if not self.is_abandoned:
                 self.serve()

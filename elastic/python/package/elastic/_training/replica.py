@@ -53,7 +53,6 @@ class Replica(Script):
 
     def before_save(self) -> None:
         """A frozen weight that has changed, as an EMA teacher's does, is saved from now on."""
-        super().before_save()
         if omitted := self.state.omitted:
             tensors = frozen.tensors_of(self.model, self.parameters)
             now = {name: frozen.checksum(tensors[name]) for name in omitted if name in tensors}

@@ -340,10 +340,12 @@ class Script:
         self.list_state()
         self.state.tensors = {}  # The optimizer may replace them, which should free them.
 
-    def before_save(self) -> None:
-        """A stop cannot wait for a loop body, so the checkpoint says what a restart must know."""
-        is_torn = bool(self.loop and self.loop.is_inside and not self.loop.has_kept_tensors())
-        self.state.remarks = {"is_torn": is_torn, "pins_weights": self.state.pins_weights}
+    def is_torn(self) -> bool:
+        """Whether a save would interrupt a loop body, and get tensors that it has changed."""
+        return bool(self.loop and self.loop.is_inside and not self.loop.has_kept_tensors())
+
+    def before_save(self) -> None:  # noqa: B027
+        """Only rank 0 gets this call."""
 
     def omit_frozen(self, kept: set[str]) -> None:
         """Fills `omissible`, while the model has the script's weights."""
@@ -361,15 +363,7 @@ class Script:
         if self.described and description:
             # The checkpoint's frozen weights replace the script's, which may be others by now.
             self.described["samples"] = json.loads(description).get("samples", {})
-        saved = restorable.load(skeleton)
-        if saved.get("is_torn") and not setting("job.reconfigure", False):
-            raise ValueError(
-                "the checkpoint interrupts a loop body that had changed the weights or another "
-                "large tensor, and that change would be made twice. Return to an earlier one with "
-                "--fresh --checkpoint.load_step, or add --job.reconfigure if twice does no harm"
-            )
-        self.state.pins_weights |= saved.get("pins_weights", False)
-        checksums = saved.get("omitted", {})
+        checksums = restorable.load(skeleton).get("omitted", {})
         self.expect_checksums(checksums)
         return list(checksums)
 
