@@ -292,8 +292,16 @@ def test_an_update_that_follows_the_index_of_enumerate_is_refused(use: str) -> N
         run_file(ENUMERATES.format(use), parts=prepared(gradient_accumulation_steps=1))
 
 
-def test_the_index_of_enumerate_may_be_logged() -> None:
-    use = "loss = loss.to(non_blocking=index == 0); print(done, optimizer.param_groups[0]['lr'])"
+@pytest.mark.parametrize(
+    "use",
+    [
+        "loss = loss.to(non_blocking=index == 0); print(done, optimizer.param_groups[0]['lr'])",
+        "loss = (lambda loss, step: loss)(loss, done)",
+        "loss = sum(loss * index for index in range(3))",
+        "for index in range(3): loss = loss * index",
+    ],
+)
+def test_the_index_of_enumerate_may_be_logged(use: str) -> None:
     run_file(ENUMERATES.format(use), parts=prepared(gradient_accumulation_steps=1))
 
 
@@ -302,6 +310,7 @@ def test_the_index_of_enumerate_may_be_logged() -> None:
     [
         "rows = DATA[accelerator.process_index :: accelerator.num_processes]",
         "rows = rows.shard(\n  accelerator.num_processes,\n  index=accelerator.process_index)",
+        "rows = rows.shard(len(DATA), accelerator.process_index)",
         "rank, size = torch.distributed.get_rank(), 2\nrows = DATA.chunk(size)[rank]",
     ],
 )
@@ -323,6 +332,7 @@ if torch.distributed.get_rank() == 0:
 """
     run_file(code, accelerator=prepared(devices=2)[0])
     assert "warning" not in capfd.readouterr().err
+    run_file("gpu = '0,1'.split(',')[one.process_index]", one=prepared(devices=2)[0])
 
 
 def test_a_change_that_cannot_be_undone_is_refused() -> None:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 COMPARISON = re.compile(r"num_processes\s*[<>=!]")
 # What an assignment or a call changes, if its values decide the update.
 SETTINGS = re.compile(r".*(group|\bg|\bpg)\w*(\[.*\])?\['(lr|weight_decay|momentum)'\]")
+ARITHMETIC = re.compile(r"min|max|abs|pow|int|float|math\.\w+|get_lr")
 UPDATES = re.compile(
     r".*(accelerator\.backward|sched\w*\.step(_update)?|\b(adjust|set)_(lr|learning_rate))"
 )
@@ -89,16 +90,24 @@ def decided_by(index: str, loop: ast.For) -> int | None:
     for node in in_scope(ast.Module(loop.body, [])):
         if isinstance(node, ast.Assign | ast.AugAssign):
             target = node.targets[0] if isinstance(node, ast.Assign) else node.target
-            names = {target.id} if isinstance(target, ast.Name) else set()
-            # A flag such as `verbose=index == 0` may change no value.
-            flags = (variables(one) for one in ast.walk(node.value) if isinstance(one, ast.Compare))
-            if variables(node.value).difference(*flags) & derived:
-                derived |= names
-                if SETTINGS.fullmatch(ast.unparse(target)):
-                    return node.lineno
-            elif isinstance(node, ast.Assign):
-                derived -= names
+            if not follows(node.value, derived):
+                derived -= variables(target) if isinstance(node, ast.Assign) else set()
+            elif SETTINGS.fullmatch(ast.unparse(target)):
+                return node.lineno
+            elif isinstance(target, ast.Name):
+                derived.add(target.id)
+        elif isinstance(node, ast.For):
+            derived -= variables(node.target)
         elif isinstance(node, ast.Call) and UPDATES.fullmatch(ast.unparse(node.func)):
-            if variables(node) & derived:
+            if any(follows(one, derived) for one in node.args):
                 return node.lineno
     return None
+
+
+def follows(value: ast.AST, names: set[str]) -> bool:
+    """Whether arithmetic computes the value from these variables. Other calls may only log them."""
+    if isinstance(value, ast.Call) and ARITHMETIC.fullmatch(ast.unparse(value.func)):
+        return any(follows(one, names) for one in value.args)
+    if isinstance(value, ast.BinOp | ast.UnaryOp):
+        return any(follows(one, names) for one in ast.iter_child_nodes(value))
+    return isinstance(value, ast.Name) and value.id in names

@@ -7,7 +7,7 @@ from types import FrameType
 from .source import enclosing, place_of, statements
 
 # `rows[rank::size]`, `rows.shard(size, rank)` and `rows.chunk(size)[rank]`, after `ast.unparse`.
-DIVISION = r"\[{0}::|(\.shard|split_dataset_by_node)\([^)]*{0}|(chunk|split)\(.*\)\[{0}\]"
+DIVISION = r"\[{0}::|(\.shard|split_dataset_by_node)\(.*{0}|(chunk|split)\([^'].*\)\[{0}\]"
 # A `DistributedSampler` gives all samples, whatever its rank.
 HARMLESS = r"^(\w+\.)*(print|info|debug)\(|DistributedSampler\(|^if \S+ [=!]= 0:"
 
