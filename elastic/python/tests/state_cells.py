@@ -55,15 +55,14 @@ KINDS = {
     "ema": Kind("frozen_layer()", "$.weight.data.lerp_(torch.ones(1), 0.01)", "$.weight.item()"),
     "mode": Kind("nn.Dropout()", "if now == 3: $.eval()", "$.training"),
 }
-# One value of a tensor changes, which a sample would miss. A long list or dict is
+# One value of a tensor or an array changes, which a sample would miss. A long list or dict is
 # compared only by its start and a sample, so that a dataset in memory costs little.
 LARGE_KINDS = {
     "long_list": Kind("list(range(2_000_000))", "$[1_000_000:] = $[:999_999:-1]", "$[1_234_567]"),
     "long_dict": Kind("dict.fromkeys(range(200_000), 0)", "$[12_345] += 1", "$[12_345]"),
     "deep_list": Kind("nest(100)", "innermost($)[0] += 1", "innermost($)"),
     "large_tensor": Kind("torch.zeros(20_000_000)", "$[1_234_567] += 1", "$[1_234_567]"),
-    # An array has no version counter, so a change of one value ends the job.
-    "large_array": Kind("np.zeros(1_000_000)", "$ += 1", "$[123_456]"),
+    "large_array": Kind("np.zeros(10_000_000)", "$[1_234_567] += 1", "$[1_234_567]"),
 }
 
 # The expression for a cell, in which `$` is its name.

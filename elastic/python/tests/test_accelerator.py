@@ -210,6 +210,7 @@ def test_a_change_for_each_batch_is_refused(change: str, message: str) -> None:
     "change",
     [
         "model.bias.data.clamp_(-0.45, 0.45)",
+        "model.bias.data.clamp_(-0.01, 0.01)",
         "model.bias.data = model.bias.data.clamp(-0.45, 0.45)",
         "optimizer.param_groups[0]['lr'] = accelerator.completed_steps // 2 * 0.1 or 0",
     ],
@@ -234,6 +235,20 @@ def test_an_average_for_each_batch_is_refused_but_a_log_is_not(is_registered, ca
                     optimizer.step()
                 log.values.append(1)
                 ema.bias.lerp_(model.bias.detach(), 0.01)
+    assert "a Counts depends on the batches of one rank" in capfd.readouterr().err
+
+
+def test_a_registered_log_of_a_fixed_length_only_gets_a_warning(capfd: Any) -> None:
+    accelerator, model, optimizer, loader = prepared()
+    log = Counts()
+    log.values += [0.0]
+    accelerator.register_for_checkpointing(log)
+    for _ in accelerator.epochs(2):
+        for x in loader:
+            with accelerator.accumulate(model):
+                accelerator.backward(loss := model(x).mean())
+                optimizer.step()
+            log.values[0] = loss.item()
     assert "a Counts depends on the batches of one rank" in capfd.readouterr().err
 
 

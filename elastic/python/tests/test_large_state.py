@@ -111,7 +111,6 @@ SCRIPT = """
 import copy, sys, torch, elastic
 model = torch.nn.Linear(300, 300)
 ema, best = copy.deepcopy(model).requires_grad_(False), None
-seen = torch.zeros(100_000).numpy()
 for step in elastic.steps(
     model, torch.optim.SGD(model.parameters(), 0.1), torch.ones(4, 300),
     lambda model, x: model(x).mean(), steps=int(sys.argv[1]), global_batch_size=2,
@@ -141,7 +140,6 @@ def test_a_stored_job_has_its_averages():
         (f"if step.is_main: {UPDATE}", "ema.weight"),
         ("best = best or copy.deepcopy(model)", "best"),
         ("ema.weight.data[99, 99] += 1", "ema.weight"),
-        ("seen[99_999] += 1", "seen"),
     ],
 )
 def test_campaign_what_cannot_be_saved_ends_the_job_and_per_process_lets_it_train(body, name):
@@ -153,7 +151,7 @@ def test_campaign_what_cannot_be_saved_ends_the_job_and_per_process_lets_it_trai
     assert re.search(f"training changes {name}, .*state=.*per_process", output), output
     assert not re.search(r"(?m)^step +3/", output)
     Path("train.py").write_text(
-        script.replace("for step", "elastic.per_process('ema', 'best', 'seen')\nfor step")
+        script.replace("for step", "elastic.per_process('ema', 'best')\nfor step")
     )
     run(2, "--fresh", *job).finish()
 

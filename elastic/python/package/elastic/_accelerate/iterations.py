@@ -488,7 +488,8 @@ class Iterations:
             return self.effects.undo()
         self.counted_changes.append(self.effects.digests(iteration.loss))
         changed = dict.fromkeys([*undone.state, *self.effects.weights], self.place)
-        for name, place in (self.writes.places | changed).items():
+        # In step 1, a clamp also changes the initial weights that are out of its range.
+        for name, place in (self.writes.places | changed).items() if self.loop.info.step else ():
             raise Unsavable(
                 f"{place}: the loop changes {name} for each batch, but elastic can do that only "
                 f"once for each step of {self.accumulation} batches: put it under {GUARD}"

@@ -4,6 +4,7 @@ Ranks make different numbers of iterations, so only the one that ends a step may
 `mark` records the state, `dropping_writes` skips in-place operations, and `undo` restores the rest.
 """
 
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -104,12 +105,20 @@ class Summary(NamedTuple):
     values: tuple[str, bytes]
     storages: list[int]
     items: int
+    without_logs: tuple[str, bytes]
 
     @classmethod
     def of(cls, tree: Any) -> "Summary":
         tensors = list(tensors_in(tree))
         values = repr(outline(tree)), sample_of(tensors)
-        return cls(values, list(map(storage_id, tensors)), items_in(tree))
+        rest = repr(outline(without_logs(tree))), values[1]
+        return cls(values, list(map(storage_id, tensors)), items_in(tree), rest)
+
+
+def without_logs(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: without_logs(item) for key, item in value.items()}
+    return None if isinstance(value, list | deque) else value
 
 
 def items_in(value: Any) -> int:
@@ -251,9 +260,8 @@ class Rewind:
             if after == before:
                 continue
             if after.values != before.values:
-                (undone.others if after.items > before.items else undone.state).append(
-                    name_of(part)
-                )
+                is_log = after.items > before.items or after.without_logs == before.without_logs
+                (undone.others if is_log else undone.state).append(name_of(part))
             # `load_state_dict` may keep the given tensors, and the script may then change them.
             convert = clone if self.has_copies else lambda _, leaf: leaf
             part.load_state_dict(map_leaves(self.snapshot.trees[key], "", convert))

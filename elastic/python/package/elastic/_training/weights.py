@@ -7,6 +7,7 @@ import os
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 from torch import Tensor, nn
 
 from _elastic import console, launch
@@ -91,6 +92,7 @@ class Weights:
         if not large.is_update(contents, new, self.step < 2):
             # An average of the weights may begin in any step.
             is_first = contents is None or contents is nodes.ABSENT or is_container and not contents
+            is_first &= not isinstance(new, np.ndarray)  # That is a copy for a plot.
             if not (is_first and large.is_copy_of(new, tracker.state.parameters)):
                 return small
         # Each rank compares checksums in steps of its own.
@@ -102,6 +104,8 @@ class Weights:
             is_lost |= self.name(path) in tracker.reports.rank_dependent
             if is_lost or self.needs_no_saving(change):
                 return small
+            if path in self.unnoticed and isinstance(new, np.ndarray):
+                return small  # Logs are filled like that.
             if path in self.unnoticed:
                 return self.refuse(path, "in a way that elastic notices too late")
         if isinstance(new, nn.Module) and type(old) is not type(new):
