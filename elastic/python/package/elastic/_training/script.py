@@ -344,7 +344,7 @@ class Script:
         """Whether a save would interrupt a loop body, and get tensors that it has changed."""
         return bool(self.loop and self.loop.is_inside and not self.loop.has_kept_tensors())
 
-    def before_save(self) -> None:  # noqa: B027
+    def before_save(self) -> None:
         """Only rank 0 gets this call."""
 
     def omit_frozen(self, kept: set[str]) -> None:
