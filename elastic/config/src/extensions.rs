@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use job::model::{BaseFormat, Extensions, Float8, Float8Recipe, Lora, Outline};
 
 use super::{
-    Config, Key, Resolved,
+    Config, Key, Origin, Resolved,
     schema::KEYS,
     value::{Field, Kind, Value, choices},
 };
@@ -284,8 +284,13 @@ impl Resolved {
                     "{name} has no effect without {switch}: set that too, or remove every {prefix}* key"
                 );
             }
+            // A wrapper may pass `--lora.merge=false` or `--sft.packing` to every job.
+            let asks = |key: &&String| {
+                matches!(self.origins.get(*key), Some(Origin::File(..)))
+                    || section == "lora" && *key != "lora.merge"
+            };
             let is_written = self.empty_sections.iter().any(|name| name == section)
-                || self.given.keys().any(|key| key.starts_with(&prefix));
+                || self.given.keys().filter(asks).any(|key| key.starts_with(&prefix));
             if is_written && !self.given.contains_key(switch) && self.start().own_job().is_none() {
                 bail!(
                     "[{section}] has no effect without {switch}: set that, or remove the section"
@@ -373,7 +378,6 @@ mod tests {
             ("quantize.base=nf4", "needs LoRA"),
             ("lora.alpha=4", "no effect without lora.r"),
             ("lora.alpha=16", "[lora] has no effect without lora.r"),
-            ("sft.packing", "[sft] has no effect without sft.enable"),
             ("sft.no_packing", "no effect without sft.enable"),
             ("lora.r=4 lora.target_modules=qkv", "linear layers are lm_head, mlp.down_proj"),
             ("lora.r=4 checkpoint.last_save_in_hf", "frozen weights are random"),

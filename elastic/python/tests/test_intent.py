@@ -56,6 +56,8 @@ def test_settings_without_their_effect_are_refused():
     Path("job.toml").write_text("[lora]\n# r = 8\n")
     assert "[lora] has no effect without lora.r" in elastic(f"{line} job.toml", 2)
     elastic(f"{line} job.toml --lora.r 0")
+    Path("job.toml").write_text("[sft]\nmask_prompt = true\n")
+    assert "[sft] has no effect without sft.enable" in elastic("run job.toml --print-config", 2)
 
 
 def test_trained_weights_get_a_rate_for_fine_tuning_unless_a_stored_job_has_another():
@@ -116,8 +118,8 @@ def test_a_dataset_on_the_hub_is_refused_if_a_word_holds_most_of_it_out(monkeypa
 
 
 def test_a_cached_dataset_with_a_warning_is_taken_offline_only_once_it_was_checked(monkeypatch):
-    for name in ("a", "test"):
-        write_records(f"hub/datasets/owner/name/{name}.jsonl")
+    write_records("hub/datasets/owner/name/a.jsonl", count=20)
+    write_records("hub/datasets/owner/name/test.jsonl", count=24)
     Path("hub/datasets/owner/name/README.md").write_text(
         "---\nconfigs:\n- {config_name: a, data_files: '*.jsonl'}\n---\n"
     )

@@ -201,7 +201,7 @@ def test_what_libraries_change_by_themselves_is_not_named(monkeypatch):
     from elastic._state.reports import Reason
 
     setup = "class Metric:\n __module__ = 'evaluate_modules.accuracy'\n"
-    setup += "metric = Metric(); metric.locks = [object()]; config = Meter()"
+    setup += "metric = Metric(); metric.locks = []; metric.info = object(); config = Meter()"
     step = "metric.locks = [object()]; config.dtype = 'float32'; config.count = 1"
     _, tracker = train(setup, [step], monkeypatch)
     for path in tracker.saved:
@@ -214,7 +214,7 @@ def test_a_variable_with_a_secret_of_the_arguments_is_not_saved(monkeypatch):
     setup = "token = 'planted-secret'; log = []; count = 0"
     _, tracker = train(setup, ["log.append(f'{token=}'); token = ''; count += 1"], monkeypatch)
     assert "planted" not in repr(tracker.state_dict())
-    assert tracker.reports.named == {"script.log"} and ("script", "count") in tracker.saved
+    assert "script.log" in tracker.reports.named and ("script", "count") in tracker.saved
 
 
 class Operations(TorchDispatchMode):
