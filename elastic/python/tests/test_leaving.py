@@ -160,7 +160,7 @@ job = model, torch.optim.SGD(model.parameters()), torch.ones(8, 1), lambda model
 for step in elastic.steps(*job, steps=9, global_batch_size=2, local_batch_size=1):
     total += len(cyclic)
     losses.append(step.loss)
-    bank[step.step] = total
+    bank[50_001 + step.step] = total
     if step.step == 5:
         logging.warning("it is over")
         sys.exit(0)

@@ -9,10 +9,8 @@ import pytest
 from harness import ROOT
 
 TABLE = ROOT / "chaos-tests/warnings.tsv"
-CLASSES = {"speed", "harmless", "chosen", "stored", "guess", "fault", "relay"}
-# Lower it with each fix. Never raise it: do the right thing by default, or refuse the job.
-FAULTS = 2
-# Nor raise this one: find out whether the result is wrong, or say nothing.
+CLASSES = {"speed", "harmless", "chosen", "stored", "guess", "relay"}
+# Never raise it: find out whether the result is wrong, or say nothing.
 GUESSES = 38
 
 # The paths below elastic/ that are scanned, and those among them that are not.
@@ -109,7 +107,6 @@ def test_every_row_has_one_place() -> None:
     assert [row[:2] for row in rows() if len(places(row[1], code.get(row[0], ""))) != 1] == []
 
 
-def test_rows_are_judged_and_no_fault_is_added() -> None:
+def test_rows_are_judged_and_no_guess_is_added() -> None:
     assert [row for row in rows() if len(row) != 4 or row[2] not in CLASSES or not row[3]] == []
-    assert sum(row[2] == "fault" for row in rows()) == FAULTS
     assert sum(row[2] == "guess" for row in rows()) == GUESSES

@@ -105,6 +105,7 @@ def answers_of(samples: int, parameters: int) -> dict[str, Any]:
         "canary": "",
         "canary_runs_model": True,
         "data_identity": 0,
+        "is_torn": False,
         "describe_save": ([], [], None),
         "expect_frozen": [],
     }
