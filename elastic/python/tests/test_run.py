@@ -90,14 +90,14 @@ def test_campaign_a_trainer_without_enough_host_memory_saves_and_resumes(place, 
 
 
 @pytest.mark.parametrize("nodes", [1, 2])
-@pytest.mark.parametrize(("place", "saves"), [("training", True), ("body", False)])
-def test_campaign_an_accelerator_without_enough_memory_saves_a_whole_state(place, saves, nodes):
+@pytest.mark.parametrize("place", ["training", "body"])
+def test_campaign_an_accelerator_without_enough_memory_saves_a_whole_state(place, nodes):
     line = [f"--min-nodes={nodes}", SCRIPTS / "too_large_loop.py"]
     quiet = weights(run(nodes, *line).finish())
     shutil.rmtree("outputs")
     assert "can't allocate memory" in run(nodes, *line, TOO_LARGE=place).finish(3)
     output = run(nodes, *line).finish()
-    assert ("from step 3" in output) == saves and weights(output) == quiet, output
+    assert "from step 3" in output and weights(output) == quiet, output
 
 
 def test_a_job_whose_worker_keeps_raising_ends_with_that_exception() -> None:
