@@ -367,8 +367,10 @@ def test_campaign_a_27b_model_stays_within_its_planned_memory(recipe, gpus):
     on_disk = tempfile.TemporaryDirectory(dir=PROGRAMS.parent, ignore_cleanup_errors=True)
     with on_disk as folder, contextlib.chdir(folder):
         write_27b()
-        record = json.dumps({"instruction": "q", "output": "a" * 1000})
-        Path("data.jsonl").write_text(f"{record}\n" * 20)
+        records = (
+            {"instruction": letter, "output": "a" * 1000} for letter in "bcdefghijklmnopqrstu"
+        )
+        Path("data.jsonl").write_text("\n".join(map(json.dumps, records)))
         line = f"{TUNE} {RECIPES[recipe]} --precision bf16-mixed --devices {gpus}"
         line += f" --sft.examples_per_step {gpus} --checkpoint.enable=false"
         Path("job.toml").write_text(printed(line))

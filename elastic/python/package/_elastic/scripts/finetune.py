@@ -103,7 +103,7 @@ held_out = None
 if args.eval_steps or args.val_split_fraction:
     data, held_out = data.split(args.val_split_fraction, args.eval_batches * args.micro_batch_size)
 if args.eval_steps and not held_out:
-    raise ValueError("validation needs held-out examples, but val_split_fraction leaves none")
+    raise ValueError("validation needs examples that are not trained on: raise val_split_fraction")
 steps = math.ceil((args.epochs or 3) * math.ceil(len(data) / args.batch_size))
 if args.max_steps > 0:
     steps = min(steps, args.max_steps) if args.epochs else args.max_steps
