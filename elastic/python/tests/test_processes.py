@@ -110,8 +110,8 @@ accelerator = elastic.Accelerator(devices=2)
 model = torch.nn.Linear(1, 1)
 data = torch.utils.data.DataLoader(torch.ones({rows}, 1))
 model, optimizer, loader = accelerator.prepare(model, torch.optim.Adam(model.parameters()), data)
-# Too large to be saved without registering it.
 average = torch.zeros(1 << 20)
+history = [0] * 20_000  # Too long to be saved without registering it.
 folder = "."
 if accelerator.is_main_process:
     {setup}
@@ -202,8 +202,9 @@ def rehearse(setup: str, body: str, code: int) -> str:
 def test_campaign_a_rehearsal_compares_files_and_variables() -> None:
     right = "accelerator.save_state('state'); torch.save(time.time(), 'clock')"
     assert rehearse("pass", right, 0).endswith("without faults too: file clock")
-    wrong = rehearse("shutil.rmtree('logs', True)", "average.lerp_(model.bias.data, 0.1)", 1)
-    assert "file out/final.pt" in wrong and "average" in wrong
+    body = "average.lerp_(model.bias.data, 0.1); history.append(step)"
+    wrong = rehearse("shutil.rmtree('logs', True)", body, 1)
+    assert "file out/final.pt" in wrong and "history" in wrong and "average" not in wrong
 
 
 def test_an_integer_that_a_joiner_computes_otherwise_is_named() -> None:
