@@ -183,6 +183,33 @@ def test_a_job_keeps_its_choice_and_workers_follow_it(facts, is_worker, enable, 
     assert run.tiles_loss == tiles == ("compute_loss" in vars(trainer))
 
 
+@pytest.mark.usefixtures("small_tiles")
+@pytest.mark.parametrize("kind", ["llama", "gemma2"])
+def test_tiles_give_the_gradients_of_token_rows(kind):
+    write_model(kind=kind, head_dim=16)
+    layers = ["embed_tokens"] if kind == "gemma2" else ["embed_tokens", "lm_head"]
+    rows = dict.fromkeys(layers, [47, 40, 3])
+    assert_tiles_match(adapter={"target_modules": ["q_proj"], "trainable_token_indices": rows})
+
+
+@pytest.mark.parametrize("stored, copies", [(None, False), ("rows", False), ("true", True)])
+def test_token_rows_copy_the_head_only_in_a_job_that_began_so(stored, copies, monkeypatch):
+    from _elastic import launch
+    from elastic._hf.tiled_loss import tile_loss
+
+    write_model(tie_word_embeddings=True)
+    trainer, _ = make_trainer(False, adapter=ADAPTERS["token rows"])
+    run = launch.Launch({}, [], sys.stdout, io.StringIO())
+    run.stored = stored and launch.Stored("", f"facts; tiled_loss={stored}")
+    with monkeypatch.context() as patch:
+        patch.setattr(launch, "current", run)
+        tile_loss(trainer, None)
+    with torch.profiler.profile(record_shapes=True) as profile:
+        trainer.model(torch.tensor([[40, 41]])).logits.sum().backward()
+    made = [it for it in profile.events() if it.name == "aten::index_copy"]
+    assert any(it.input_shapes[0][0] == 264 for it in made) == copies != run.splices_rows
+
+
 def records_tiles(folder):
     entries = sorted(Path(folder, "checkpoint/ledger").glob("*.json"))
     configurations = [text for path in entries if "script_facts" in (text := path.read_text())]

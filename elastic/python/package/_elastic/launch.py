@@ -106,6 +106,7 @@ class Launch:
     token_rows: str = ""
     # Whether `Pretrained.tile_loss` has taken effect.
     tiles_loss: bool = False
+    splices_rows: bool = False
     # Describes the job again in a new interpreter, which gets the given facts as `first_facts`.
     repeat: Callable[[dict[str, str]], NoReturn] | None = None
     first_facts: dict[str, str] | None = None

@@ -16,8 +16,9 @@ from _elastic import launch
 from .._base.patching import patched
 from .._model.logit_transform import Transform, Unsupported, apply_transform, find_transform
 from .._model.tiles import tile_size, tiled_cross_entropy, trained_parameters
+from .._model.token_rows import splice_rows
 from .._process import warn
-from .._training.identity import TILED_LOSS
+from .._training.identity import TILED_LOSS, WITH_ROWS
 
 # The entry of a batch that lists the positions whose next token has a label, over all its rows.
 POSITIONS = "labelled_positions"
@@ -32,8 +33,8 @@ def tile_loss(trainer: Any, enable: bool | None) -> None:
     run = launch.current
     recorded = None
     if run and run.stored and (run.worker or run.stored.has_trained):
-        recorded = TILED_LOSS in run.stored.facts
-        enable = recorded if run.worker or enable is None else enable
+        recorded = run.stored.facts.get(TILED_LOSS)
+        enable = bool(recorded) if run.worker or enable is None else enable
     if enable is False:
         return
     try:
@@ -49,8 +50,10 @@ def tile_loss(trainer: Any, enable: bool | None) -> None:
             ) from reason
         warn(f"this model's loss holds the logits of all tokens, which takes more memory: {reason}")
         return
+    # That rounds differently too, so a job that began without it stays so.
+    splices_rows = recorded in (None, WITH_ROWS) and splice_rows(trainer.model)
     if run:
-        run.tiles_loss = True
+        run.tiles_loss, run.splices_rows = True, splices_rows
     install(trainer, transform)
 
 

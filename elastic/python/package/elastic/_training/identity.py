@@ -38,6 +38,8 @@ TOLERANCE = 2e-5
 MAX_CONFIGURATION = 1 << 20
 # The fact of a job that computes its loss in tiles. Jobs up to 0.5.0 never do.
 TILED_LOSS = "tiled_loss"
+# Its value in place of "true", if trained token rows are spliced into the outputs.
+WITH_ROWS = "rows"
 
 
 def identity(script: "Script", run: Launch, steps: int) -> dict[str, str]:
@@ -66,7 +68,7 @@ def identity(script: "Script", run: Launch, steps: int) -> dict[str, str]:
         facts["token_rows"] = run.token_rows
     facts.pop(TILED_LOSS, None)
     if run.tiles_loss:
-        facts[TILED_LOSS] = "true"
+        facts[TILED_LOSS] = WITH_ROWS if run.splices_rows else "true"
     facts.pop(choices.FACT, None)
     if kernels := choices.of_job(script.device.type == "cuda"):
         facts[choices.FACT] = " ".join(kernels)
