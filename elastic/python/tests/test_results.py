@@ -625,6 +625,13 @@ torch.save(model.state_dict(), "out/model.pt")
 """
 
 
+def test_a_dry_run_may_open_a_temporary_file_beside_a_model():
+    Path("out").mkdir()
+    Path("out/model.pt").write_text("trained")
+    Path("train.py").write_text(f"import tempfile\ntempfile.TemporaryFile(dir='out')\n{SAVES}")
+    assert 'script = "train.py"' in elastic("run --print-job train.py")
+
+
 def test_campaign_a_dry_run_leaves_the_users_model_alone(cold):
     Path("train.py").write_text(SAVES)
     Path("out").mkdir()

@@ -84,7 +84,9 @@ def watch_writes(report: Callable[[str, Path], object]) -> None:
             path = Path(os.path.abspath(os.fsdecode(name)))
             short = path.relative_to(home) if path.is_relative_to(home) else path
             is_hidden = any(part.startswith((".", "__pycache__")) for part in short.parts)
-            if not is_hidden and ignored.isdisjoint([short, *short.parents]):
+            # `tempfile` opens its folder, with an opener that makes a file in it.
+            is_temporary = event == "open" and path.is_dir()
+            if not (is_hidden or is_temporary) and ignored.isdisjoint([short, *short.parents]):
                 report(event, path)
 
     def wrap(module: object, name: str) -> None:
