@@ -39,6 +39,7 @@ const TEXTS: &[(&str, &str, bool)] = &[
     ("CUFFT_ALLOC_FAILED", "", GPU),
     ("CUDNN_STATUS_INTERNAL_ERROR_DEVICE_ALLOCATION_FAILED", "", GPU),
     ("CUDNN_STATUS_INTERNAL_ERROR_HOST_ALLOCATION_FAILED", "", HOST),
+    ("CUDA ran out of memory", "", GPU),
     // The driver, when it pins host memory.
     ("cuMemHost", ": out of memory", HOST),
     // The driver and the runtime, as libtorch quotes them, and as Triton and the transport do.
@@ -147,6 +148,12 @@ mod tests {
             (GPU, "cuFFT error: ", "CUFFT_ALLOC_FAILED", ""),
             (GPU, "cuDNN error: ", "CUDNN_STATUS_INTERNAL_ERROR_DEVICE_ALLOCATION_FAILED", ""),
             (HOST, "cuDNN error: ", "CUDNN_STATUS_INTERNAL_ERROR_HOST_ALLOCATION_FAILED", ""),
+            (
+                GPU,
+                "cuDNN SDPA execution failed: ",
+                "CUDA ran out of memory outside PyTorch's allocator",
+                "",
+            ),
             (GPU, "", "Triton Error [CUDA]: out of memory", ""),
             (GPU, "", "cuMemAlloc failed on this machine: out of memory", ""),
             (GPU, "", "cuStreamCreate failed on this machine: out of memory", ""),

@@ -220,7 +220,8 @@ impl Linear {
         let scaled = |a, b, kind: Kind| {
             left.f_internal_scaled_mm(&right, a, b, None::<&Tensor>, None, kind, fast)
         };
-        // Only GPUs have a rowwise kernel. It writes bfloat16, and is slow unless `fast`.
+        // Only GPUs have a rowwise kernel, and it writes bfloat16. Without `fast`, the one of CUTLASS
+        // is slow. That of cuBLASLt 12.9 may not be, but would round a job's sums differently.
         let has_kernel = fast && kind == Kind::BFloat16 && left.device().is_cuda();
         if self.recipe == Float8Recipe::Tensorwise || has_kernel {
             return Ok(scaled(rows, columns, kind)?);

@@ -6,9 +6,12 @@ The null runtime downloads zeros, so the masks are read on the CPU.
 import torch
 
 from elastic._kernels import attention, documents, varlen
+from elastic._training.determinism import require_determinism
 
 gpu = torch.device("cuda", 0)
-torch.use_deterministic_algorithms(True)
+require_determinism(torch.nn.Identity(), gpu)
+# `varlen_attn` of torch 2.16 asks only this before it takes a nondeterministic kernel.
+assert not torch.backends.cuda.cudnn_sdp_enabled()
 for _, mask in attention.sample_masks():
     layout = documents.find_layout(documents.summarize(mask), gpu)
     for width in (128, 256):

@@ -36,6 +36,8 @@ def require_determinism(model: nn.Module, model_device: torch.device) -> None:
             torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
             is_strict_by_default = True
         torch.backends.cudnn.benchmark = False
+        # `varlen_attn` would choose cuDNN's nondeterministic backward pass even in that mode.
+        torch.backends.cuda.enable_cudnn_sdp(False)
         if choices.applies(choices.VARLEN_ATTENTION, True) and has_flash_attention(model_device):
             use_varlen_attention(model, model_device)
     if dynamo := sys.modules.get("torch._dynamo"):
