@@ -31,5 +31,11 @@ pub fn promptly<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) ->
     }
     let (done, result) = mpsc::channel();
     thread::Builder::new().spawn(move || _ = done.send(read())).ok()?;
-    result.recv_timeout(TIMEOUT).inspect_err(|_| HAS_TIMED_OUT.store(true, Relaxed)).ok()
+    let result = result.recv_timeout(TIMEOUT).ok();
+    if result.is_none() {
+        HAS_TIMED_OUT.store(true, Relaxed);
+        // Nobody waits for that read any more.
+        dcp::storage::report_waits(None);
+    }
+    result
 }

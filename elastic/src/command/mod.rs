@@ -66,6 +66,7 @@ fn run_command_line() -> Status {
             .unwrap_or("no message");
         eprintln!("elastic: internal error at {place}: {what}. This is a bug, please report it.");
     }));
+    dcp::storage::report_waits(Some(|line| crate::console::err(&format!("elastic: {line}"))));
     let run = || {
         let arguments = std::env::args_os().map(std::ffi::OsString::into_string);
         let arguments = arguments.collect::<Result<Vec<_>, _>>();

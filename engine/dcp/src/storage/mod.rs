@@ -44,7 +44,7 @@ use appender::hide_passwords;
 pub use local::Local;
 #[doc(hidden)]
 pub use metered::{Metered, Traffic};
-pub use remote::{Remote, outlast_outages, take_outage};
+pub use remote::{Remote, outlast_outages, report_waits, take_outage};
 use stall::Reading;
 
 static TRANSFERRED: AtomicU64 = AtomicU64::new(0);

@@ -14,6 +14,7 @@ mod timer;
 #[cfg(test)]
 mod transfer_tests;
 mod upload;
+mod waits;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -39,6 +40,7 @@ use limit::{LISTING, Limit, SHORT};
 use progress::{payload_of, receive};
 use retry::{Pending, Window, is_refusal, retry, transient};
 pub use retry::{outlast_outages, take_outage};
+pub use waits::report_waits;
 
 /// Requests at once, which hide the latency of each.
 pub(super) const REQUESTS: usize = 16;
@@ -287,7 +289,8 @@ impl Key {
         let mut tokens = BTreeSet::new();
         let mut token = None;
         while tokens.insert(token.clone()) {
-            let page = self.request(LISTING, move |key| key.page(delimiter, token.clone()))?;
+            let page = self.retried(LISTING, move |key| key.page(delimiter, token.clone()));
+            let page = Pending::start(self.clone().while_store_answers(page))?.wait()?;
             objects.extend(page.result.objects.into_iter().map(|object| object.location));
             folders.extend(page.result.common_prefixes);
             token = page.page_token.filter(|token| !token.is_empty());
@@ -296,6 +299,23 @@ impl Key {
             }
         }
         Err(io::Error::other("the object store repeats a page of the listing"))
+    }
+
+    /// A page may take minutes, so only a small request can tell it from a store that hangs.
+    async fn while_store_answers<T>(
+        self,
+        page: impl Future<Output = io::Result<T>>,
+    ) -> io::Result<T> {
+        let probe = async {
+            tokio::time::sleep(LISTING.first).await;
+            let key = Self { path: format!("{}/{METADATA}", self.path).into(), ..self };
+            let answer = key.retried(SHORT, |key| async move { key.store.head(&key.path).await });
+            answer.await.err().filter(|error| error.kind() == io::ErrorKind::TimedOut)
+        };
+        tokio::select! {
+            page = page => page,
+            Some(error) = probe => Err(error),
+        }
     }
 
     async fn page(

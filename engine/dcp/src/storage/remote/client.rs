@@ -48,6 +48,10 @@ pub(super) struct Client {
     renewal: Option<Mutex<Renewal>>,
     /// Azure with a hierarchical namespace has directories, which must be deleted too.
     pub(super) may_have_directories: bool,
+    /// The bucket's URL, for messages.
+    pub(super) name: String,
+    /// When a request last gave up on the bucket, and why.
+    pub(super) given_up: Mutex<Option<(Instant, String)>>,
 }
 
 struct Renewal {
@@ -70,6 +74,8 @@ impl Client {
             store: Mutex::new(store),
             renewal: renewal.map(Mutex::new),
             may_have_directories: location.scheme == ObjectStoreScheme::MicrosoftAzure,
+            name: location.url[..url::Position::BeforePath].to_owned(),
+            given_up: Mutex::default(),
         })
     }
 

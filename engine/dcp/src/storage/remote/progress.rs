@@ -42,9 +42,12 @@ struct Attempt {
 
 /// Runs an attempt, or drops it and returns for how long its bytes have stood still. Also returns
 /// for how long they have moved. `cancelled` earlier attempts have timed out.
+///
+/// While nothing moves, `note` is told for how long, starting with what the request has `waited`.
 pub(super) async fn watch<T>(
     limit: &Limit,
     cancelled: u32,
+    (waited, note): (Duration, impl Fn(Duration)),
     request: impl Future<Output = Result<T, Error>>,
 ) -> (Result<Result<T, Error>, Duration>, Duration) {
     let attempt = Arc::<Attempt>::default();
@@ -56,7 +59,11 @@ pub(super) async fn watch<T>(
         }
         let now = Counters::read(&attempt, limit.payload.as_ref());
         match timer.tick(now, || queued_bytes(attempt.port.load(Ordering::Relaxed))) {
-            Tick::Silent => continue,
+            Tick::Silent => {
+                let before = if timer.moving() > TICK { Duration::ZERO } else { waited };
+                note(before + timer.unexplained_silence());
+                continue;
+            }
             Tick::Stalled(silence) => return (Err(silence), timer.moving()),
             Tick::Moved { is_write: true } => count_write(1),
             Tick::Moved { is_write: false } => count_transfer(1),
@@ -90,15 +97,20 @@ pub(super) async fn receive(found: GetResult) -> Result<Vec<u8>, Error> {
 }
 
 /// Reads a response's body ahead. S3 sends spaces while it completes an upload, and a repeated
-/// request would conflict with that one.
-pub(super) async fn await_body(response: &mut HttpResponse) -> Result<(), HttpError> {
+/// request would conflict with that one. A long listing may arrive slowly.
+pub(super) async fn await_body(
+    response: &mut HttpResponse,
+    is_write: bool,
+) -> Result<(), HttpError> {
     let mut frames = std::mem::replace(response.body_mut(), Vec::new().into()).bytes_stream();
     let (mut body, mut count) = (Vec::new(), 0);
     while let Some(frame) = frames.try_next().await? {
         body.extend_from_slice(&frame);
         count += 1;
-        let is_alive = u64::from(count <= MAX_KEEP_ALIVES);
-        count_write(is_alive as usize);
+        let is_alive = u64::from(count <= MAX_KEEP_ALIVES || !frame.trim_ascii().is_empty());
+        if is_write {
+            count_write(is_alive as usize);
+        }
         let _ = ATTEMPT.try_with(|it| it.received.fetch_add(is_alive, Ordering::Relaxed));
     }
     *response.body_mut() = body.into();

@@ -20,8 +20,11 @@ use tokio::task::JoinSet;
 use super::client::{Client, Store};
 use super::limit::Limit;
 use super::progress::{await_body, note_port, watch};
+use super::waits;
+use crate::threads::lock;
 
-static RETRY_SECONDS: AtomicU64 = AtomicU64::new(20);
+const COMMAND_SECONDS: u64 = 20;
+static RETRY_SECONDS: AtomicU64 = AtomicU64::new(COMMAND_SECONDS);
 static OUTAGE: Mutex<Option<String>> = Mutex::new(None);
 
 const FIRST_BACKOFF: Duration = Duration::from_millis(50);
@@ -29,6 +32,10 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// A request that has been retried for this long is reported.
 const OUTAGE_AFTER: Duration = Duration::from_secs(10);
+
+/// A command that could do without one answer goes on to its next request, which must not wait as
+/// long again. After this pause, a command that keeps running tries anew.
+const PAUSE: Duration = Duration::from_secs(5);
 
 /// Makes this process retry a request to a bucket for 15 minutes instead of 20 s. For processes
 /// that know their configuration to be right, and lose work by giving up.
@@ -56,8 +63,16 @@ pub(super) async fn retry<T: Send, F: Future<Output = Result<T, Error>>>(
     let mut is_renewed = false;
     let mut cancelled = 0;
     loop {
+        let is_command = RETRY_SECONDS.load(Ordering::Relaxed) == COMMAND_SECONDS;
+        let given_up = lock(&client.given_up).clone().filter(|(at, _)| at.elapsed() < PAUSE);
+        if let Some((_, text)) = given_up.filter(|_| is_command) {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, text));
+        }
         let store = client.store();
-        let (result, moved_for) = watch(&limit, cancelled, attempt(Arc::clone(&store))).await;
+        let waited = failing_since.as_ref().map_or(Duration::ZERO, Instant::elapsed);
+        let note = |waited| waits::note(&client.name, waited);
+        let (result, moved_for) =
+            watch(&limit, cancelled, (waited, note), attempt(Arc::clone(&store))).await;
         // The time in which an attempt's bytes moved is no part of an outage.
         failing_since = failing_since.filter(|_| moved_for < OUTAGE_AFTER);
         let silence = result.as_ref().err().copied().unwrap_or_default();
@@ -92,8 +107,10 @@ pub(super) async fn retry<T: Send, F: Future<Output = Result<T, Error>>>(
         let seconds = started.elapsed().as_secs();
         if has_failed && seconds >= RETRY_SECONDS.load(Ordering::Relaxed) {
             let text = format!("the object store has been unavailable for {seconds} s: {why}");
+            *lock(&client.given_up) = Some((Instant::now(), text.clone()));
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
         }
+        note(started.elapsed());
         if started.elapsed() >= OUTAGE_AFTER {
             let text = format!("the object store is unavailable: {why}");
             *OUTAGE.lock().unwrap_or_else(PoisonError::into_inner) = Some(text);
@@ -200,6 +217,7 @@ impl HttpService for Service {
         let advice = advice_if_unsupported(&request);
         let has_range = request.headers().contains_key(header::RANGE);
         let is_post = request.method() == Method::POST;
+        let is_listing = ["list-type", "restype"].iter().any(|name| has_query(&request, name));
         let mut response = match crate::fault::before_request(&request).await {
             Some(injected) => injected,
             None => self.0.execute(request).await?,
@@ -207,25 +225,26 @@ impl HttpService for Service {
         if is_transient_status(response.status().as_u16()) {
             return Err(http_error(response.status().to_string()));
         }
-        if is_post {
-            await_body(&mut response).await?;
+        if is_post || is_listing {
+            await_body(&mut response, is_post).await?;
         }
         Ok(explain(response, advice, has_range))
     }
 }
 
+fn has_query(request: &HttpRequest, name: &str) -> bool {
+    let mut pairs = request.uri().query().unwrap_or_default().split('&');
+    pairs.any(|pair| pair.split('=').next() == Some(name))
+}
+
 /// What to say if a store does not implement this request.
 fn advice_if_unsupported(request: &HttpRequest) -> Option<&'static str> {
-    let has_query = |name: &str| {
-        let mut pairs = request.uri().query().unwrap_or_default().split('&');
-        pairs.any(|pair| pair.split('=').next() == Some(name))
-    };
     if request.method() == Method::PUT && request.headers().contains_key(header::IF_NONE_MATCH) {
         Some(
             "this store has no conditional writes (If-None-Match), which the ledger needs to \
              commit atomically: upgrade it or use another one",
         )
-    } else if request.method() == Method::POST && has_query("delete") {
+    } else if request.method() == Method::POST && has_query(request, "delete") {
         Some("this store has no bulk deletes (DeleteObjects): set AWS_DISABLE_BULK_DELETE=true")
     } else {
         None

@@ -392,6 +392,25 @@ fn a_listing_repeats_only_the_page_that_failed() {
 }
 
 #[test]
+fn a_listing_that_arrives_slowly_is_not_repeated() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let remote = open_at(&format!("http://{}", listener.local_addr().unwrap()));
+    // It answers only one request, for longer than a silent one would get.
+    std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        BufReader::new(&stream).lines().map(Result::unwrap).find(String::is_empty);
+        write!(stream, "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n<ListBucketResult>").unwrap();
+        for name in 0..35 {
+            std::thread::sleep(Duration::from_millis(200));
+            write!(stream, "<CommonPrefixes><Prefix>run/{name}/</Prefix></CommonPrefixes>")
+                .unwrap();
+        }
+        write!(stream, "</ListBucketResult>").unwrap();
+    });
+    assert_eq!(remote.list("").unwrap().len(), 35);
+}
+
+#[test]
 fn a_range_and_the_length_of_its_object_take_one_request() {
     let (log, ranges) = std::sync::mpsc::channel();
     let remote = open_double(move |request| {

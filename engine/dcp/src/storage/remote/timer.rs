@@ -70,6 +70,11 @@ impl<'a> Timer<'a> {
         self.elapsed - self.silence
     }
 
+    /// For how long neither this attempt has moved, nor a transfer that it may wait for.
+    pub(super) fn unexplained_silence(&self) -> Duration {
+        self.link_silence
+    }
+
     /// Notes this attempt's own change of the link's counter, which explains no silence.
     pub(super) fn saw_link(&mut self, link: u64) {
         self.last.link = link;
