@@ -9,11 +9,11 @@ use chaos_tests::{
     harness::{Role, Run, Setup, send},
 };
 use nix::sys::signal::{
-    Signal::{SIGHUP, SIGINT, SIGTERM},
+    Signal::{SIGHUP, SIGINT, SIGSTOP, SIGTERM},
     kill,
 };
 
-use crate::{LIMIT, fake, quiet, real, slow::failures};
+use crate::{LIMIT, commands::Job, fake, quiet, real, slow::failures};
 
 /// No periodic checkpoint can hide a loss.
 const NEVER: u64 = 1_000_000;
@@ -48,6 +48,26 @@ fn stop_1_each_signal_to_every_process_saves_the_last_step() {
     run.hurry();
     assert_eq!(&run.finish(LIMIT), quiet());
     assert_eq!(run.history().redone(), 0);
+}
+
+/// The stop is then in the Raft log, but perhaps not its commit index.
+#[test]
+fn res_1_the_first_restart_after_sigterm_and_sigkill_resumes() {
+    let mut job = Job::fake();
+    job.write("pace", "20000");
+    job.start(&["a"], "a", "");
+    for gap in [5, 20, 60] {
+        job.trains(&["a"]);
+        // The save of the stop must not complete.
+        assert!(job.worker("a").unwrap().signal(SIGSTOP));
+        job.terminate("a");
+        std::thread::sleep(Duration::from_millis(gap));
+        job.kill_and_wait("a");
+        job.start(&["a"], "a", "");
+    }
+    job.write("pace", "0");
+    job.exit(&["a"], 0);
+    assert_eq!(job.digest("a"), quiet().state);
 }
 
 #[test]

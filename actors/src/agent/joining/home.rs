@@ -14,7 +14,7 @@ use std::{
 };
 
 use dcp::Folder;
-use job::{Era, NodeId, unstable::JobState};
+use job::{Era, NodeId, state::Phase, unstable::JobState};
 use transport::control::Identity;
 
 use crate::{
@@ -82,6 +82,11 @@ impl Home {
         // CKPT-1: the commit index is stored lazily, and a checkpoint is complete once it is logged.
         committed.set_recovery_marks(logged.recovery_marks().to_vec());
         committed.checkpoints = logged.checkpoints;
+        // RES-1: the old group would commit a stop that is only logged, and exit.
+        let has_logged_stop = matches!(logged.phase, Phase::Stopping | Phase::Stopped);
+        if committed.phase == Phase::Running && has_logged_stop {
+            committed.phase = Phase::Stopping;
+        }
         Ok(Some(committed))
     }
 
