@@ -57,22 +57,38 @@ impl Costs {
         if self.awaits_search() {
             return Some(all);
         }
+        // Idle GPUs are paid for, so `auto` gives up no safety for them.
+        let best =
+            self.best(all, *ranks.start(), given, /* keeps_tolerance */ self.model.auto);
+        if let Some(search) = lock(&self.deferred).as_mut().and_then(|it| it.search.as_mut()) {
+            search.choice = Some((ranks, *given));
+        }
+        Some(best)
+    }
+
+    /// The best layout on `least` to `all` ranks. If it `keeps_tolerance`, it survives as many
+    /// losses as the best one on all ranks.
+    fn best(&self, all: Mesh, least: u32, given: &Conditions, keeps_tolerance: bool) -> Mesh {
         // After a failed allocation, ranks that stand by may allow smaller shards.
         let failed = given.current.filter(|&mesh| {
             self.machine.cap.is_some()
                 && !self.has_room(mesh, &self.price(mesh).memory, 0.0)
                 && self.price(all).peak.total() < self.price(mesh).peak.total()
         });
-        let fastest = |base: Mesh| {
-            let fits = |mesh: &Mesh| Some(*mesh) != failed && self.fits(*mesh, given);
+        let fastest = |base: Mesh, losses: u32| {
+            let survives = |mesh| self.price(mesh).tolerance.nodes >= losses;
+            let fits =
+                |mesh: &Mesh| Some(*mesh) != failed && self.fits(*mesh, given) && survives(*mesh);
             let fitting = self.layouts(base).filter(fits);
             fitting.map(|mesh| (self.score(mesh, given), mesh)).min_by(|a, b| a.0.total_cmp(&b.0))
         };
         // Fewer ranks may fit where all do not, because aligned shares hold fewer partial sums.
-        let mut best = fastest(all);
-        let sizes = self.sizes(all, *ranks.start(), given).into_iter().rev();
+        let mut best = fastest(all, 0);
+        let tolerance = |(_, mesh)| self.price(mesh).tolerance.nodes.min(self.model.max_copies);
+        let losses = best.filter(|_| keeps_tolerance).map_or(0, tolerance);
+        let sizes = self.sizes(all, least, given).into_iter().rev();
         for base in sizes.filter_map(|size| self.configured(size)) {
-            let is_too_small = base.ranks() < *ranks.start() || base.stages < all.stages;
+            let is_too_small = base.ranks() < least || base.stages < all.stages;
             let turns = f64::from(self.micro_batches_on(base).div_ceil(base.degree()));
             let share = if self.model.auto_recompute { WITHOUT_RECOMPUTE } else { 1.0 };
             let lower_bound = (1.0 - TIE) * share * turns * given.speeds.turn;
@@ -81,12 +97,9 @@ impl Costs {
             }
             let is_better =
                 |(new, _): &(f64, Mesh)| best.is_none_or(|(old, _)| saves(old, *new, TIE));
-            best = fastest(base).filter(is_better).or(best);
+            best = fastest(base, losses).filter(is_better).or(best);
         }
-        if let Some(search) = lock(&self.deferred).as_mut().and_then(|it| it.search.as_mut()) {
-            search.choice = Some((ranks, *given));
-        }
-        Some(best.map_or(all, |(_, mesh)| mesh))
+        best.map_or(all, |(_, mesh)| mesh)
     }
 
     /// The seconds of a step, with its share of transfers and rollbacks, and a penalty for traffic
@@ -154,6 +167,7 @@ impl Costs {
             (is_full && then < (1.0 - SUMS_HINT) * now).then(text)
         };
         let mut hints = self.script_hints(mesh, given);
+        hints.extend(self.fewer_nodes_hint(mesh, &ranks, &fresh));
         if !self.model.auto && (mesh.sharded || !self.model.is_script) {
             hints.extend(faster(&self.with_auto(), AUTO_HINT).map(|(gain, better)| {
                 let is_fixed = self.parallel.shards > 0 || self.parallel.replicas > 1;
@@ -181,6 +195,26 @@ impl Costs {
             }));
         }
         hints
+    }
+
+    /// Names the smaller size that `auto` has passed over for its safety, if that is much faster.
+    fn fewer_nodes_hint(
+        &self,
+        mesh: Mesh,
+        ranks: &RangeInclusive<u32>,
+        given: &Conditions,
+    ) -> Option<String> {
+        let all =
+            self.configured(*ranks.end()).filter(|_| self.model.auto && !self.awaits_search())?;
+        let fewer = self.best(all, *ranks.start(), given, /* keeps_tolerance */ false);
+        let [now, then] = [mesh, fewer].map(|of| self.price(of).seconds(given.speeds));
+        (fewer.ranks() < mesh.ranks() && saves(now, then, AUTO_HINT)).then(|| {
+            format!(
+                "with elastic.max_nodes = {}, a step would take an estimated {then:.2} s instead of \
+                 {now:.2} s, but the job would survive fewer losses at once",
+                fewer.ranks().div_ceil(self.machine.ranks)
+            )
+        })
     }
 
     /// The configured mesh for `ranks` ranks. Under `auto` it is fully sharded.

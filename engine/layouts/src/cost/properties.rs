@@ -90,26 +90,26 @@ fn fixed(costs: &Costs, sharding: Sharding, shards: u32) -> Costs {
 }
 
 /// The search gives up 5 % of a step for a layout that survives more losses, and takes the larger
-/// of two layouts within 2 %.
+/// of two layouts within 2 %. `auto` gives up any time, if the faster layout leaves nodes idle.
 #[test]
-fn more_nodes_are_never_slower() {
+fn more_nodes_are_never_slower_unless_they_survive_more_losses() {
     let (mut compared, mut slower) = (0, Vec::new());
     for mut random in seeds(40) {
         let (auto, given) = job(&mut random);
-        let (seed, node, mut fastest) = (random.seed, auto.machine.ranks, None);
+        let (seed, node, mut earlier) = (random.seed, auto.machine.ranks, Vec::new());
         let costs = if random.below(3) == 0 { fixed(&auto, Sharding::Zero3, 0) } else { auto };
         for nodes in 4..=40 {
             let mesh = costs.choose(4 * node..=nodes * node, &given).unwrap();
             let seconds =
                 if costs.fits(mesh, &given) { time(&costs, mesh, &given) } else { f64::INFINITY };
-            match fastest {
-                Some((best, before)) if seconds > 1.07 * best => {
-                    let ratio = seconds / best;
-                    slower
-                        .push(format!("seed={seed}: {nodes} nodes, {mesh}: {ratio:.2} × {before}"));
-                }
-                Some((best, _)) if seconds > best => {}
-                _ => fastest = Some((seconds, mesh)),
+            let losses = costs.price(mesh).tolerance.nodes.min(costs.model.max_copies);
+            let losses = if costs.model.auto { losses } else { 0 };
+            earlier.push((seconds, mesh, losses));
+            let as_safe = earlier.iter().filter(|it| it.2 >= losses);
+            let (best, before, _) = as_safe.min_by(|a, b| a.0.total_cmp(&b.0)).unwrap();
+            if seconds > 1.07 * best {
+                let ratio = seconds / best;
+                slower.push(format!("seed={seed}: {nodes} nodes, {mesh}: {ratio:.2} × {before}"));
             }
             compared += u32::from(seconds.is_finite());
         }

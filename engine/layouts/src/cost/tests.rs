@@ -52,6 +52,24 @@ fn mesh(replicas: u32, shards: u32) -> Mesh {
 }
 
 #[test]
+fn auto_leaves_no_node_idle_for_a_layout_that_survives_fewer_losses() {
+    let mut idle = 0;
+    for (gb, nodes, gbit) in
+        [(45, 3, 1.0), (45, 6, 5.0), (28, 6, 25.0), (75, 5, 1.0), (75, 12, 1.0)]
+    {
+        let (costs, ranks) = (costs(llama(), gb, 128), 8 * nodes);
+        let losses = |mesh| costs.price(mesh).tolerance.nodes.min(costs.model.max_copies);
+        let [chosen, on_all] =
+            [16, ranks].map(|least| costs.choose(least..=ranks, &at(gbit)).unwrap());
+        assert!(losses(chosen) >= losses(on_all), "{nodes} nodes: {chosen} instead of {on_all}");
+        idle += ranks - chosen.ranks();
+    }
+    assert!(idle > 0);
+    let hints = costs(llama(), 45, 128).hints(mesh(1, 24), 16..=24, &at(1.0)).concat();
+    assert!(hints.contains("with elastic.max_nodes = 2"), "{hints}");
+}
+
+#[test]
 fn auto_shards_within_a_node_if_that_fits_and_saves_traffic() {
     let single = Model { max_round: 1, ..llama() };
     let roomy = costs(single.clone(), 75, 512);
@@ -225,8 +243,13 @@ fn retreats_end_at_the_smallest_layout_and_keep_no_node_out() {
     );
     let given = Conditions { current: Some(last.mesh), ..at(3200.0) };
     assert_eq!(capped(Some(0)).choose(16..=24, &given), Some(mesh(1, 24)));
-    // On a slow network a second node costs time, but it allows smaller shards.
+    // On a slow network a second node costs time, but it allows smaller shards. Peer copies would
+    // keep it in any case.
     let given = Conditions { current: Some(mesh(1, 8)), ..at(0.1) };
-    let ranks = [None, Some(0)].map(|cap| capped(cap).choose(8..=16, &given).unwrap().ranks());
+    let ranks = [None, Some(0)].map(|cap| {
+        let model = Model { max_copies: 0, ..model.clone() };
+        let costs = Costs::new(model, capped(cap).machine, Parallel::default(), Some(96));
+        costs.choose(8..=16, &given).unwrap().ranks()
+    });
     assert_eq!(ranks, [8, 16]);
 }
