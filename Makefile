@@ -113,7 +113,7 @@ data: programs
 
 train: data
 	$(elastic) run --standalone $(NODES) --min-nodes 1 examples/shakespeare.toml \
-		--training.dataset_path=$(DATA) $(demo) $(RUN)
+		--training.dataset_path=$(DATA) $(demo) $(on_cpu) $(RUN)
 
 doctor: programs
 	$(elastic) doctor --cluster --standalone $(NODES) $(RUN)
@@ -122,10 +122,10 @@ chaos: data
 	$(elastic) chaos examples/shakespeare.toml --nodes $(NODES) --every 3s \
 		--parallelism.sharding=FULL_SHARD --training.steps=2000 \
 		--checkpoint.interval=20 --elastic.sdc_check_interval=20 \
-		--training.dataset_path=$(DATA) --report outputs/chaos.html $(RUN)
+		--training.dataset_path=$(DATA) --report outputs/chaos.html $(on_cpu) $(RUN)
 
 chaos-campaign: data
-	scripts/chaos_campaign.sh $(elastic) --training.dataset_path=$(DATA) $(RUN)
+	scripts/chaos_campaign.sh $(elastic) --training.dataset_path=$(DATA) $(on_cpu) $(RUN)
 
 # Test binaries of crates that only depend on the engine have no run path of their own.
 test test-all campaigns soak test-build test-object-store check quick: export LD_LIBRARY_PATH := $(LIBTORCH)/lib$(if $(LD_LIBRARY_PATH),:$(LD_LIBRARY_PATH))

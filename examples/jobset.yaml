@@ -54,7 +54,6 @@ spec:
                     - run
                     - /config/train.py
                     - --nodes=3:4
-                    - --nproc-per-node=8
                     - --elastic.device=cuda
                     - --node-id=$(NODE_NAME)
                     - --listen=$(POD_IP):29400

@@ -49,9 +49,7 @@ spec:
             - run
             - /config/job.toml
             - --nodes=3:4
-            - --nproc-per-node=8
             - --elastic.device=cuda
-            - --training.mixed_precision_param=bfloat16
             - --training.mixed_precision_reduce=bfloat16
             # A quarantine then applies to the machine. Run one pod on each.
             - --node-id=$(NODE_NAME)

@@ -1,8 +1,7 @@
 #!/bin/bash
 # Trains on four nodes, and survives lost nodes, preemptions and the time limit:
 #   sbatch examples/multinode.slurm job.toml [more arguments of elastic run]
-# On GPUs, add --nproc-per-node gpu --elastic.device cuda --training.mixed_precision_param bfloat16,
-# and give sbatch --gpus-per-node 8.
+# For GPUs, give sbatch --gpus-per-node 8.
 # Outputs go to outputs/JOB_NAME below the submit directory, which all nodes must see.
 #SBATCH --job-name=elastic
 #SBATCH --nodes=4

@@ -43,10 +43,10 @@ run: |
   code=0
   docker run --rm --gpus all --network host --ipc host --cap-add SYS_NICE $rdma \
     --env ELASTIC_TOKEN --env AWS_REGION --volume ~/job.toml:/job.toml:ro "$IMAGE" \
-    run /job.toml --restart --nodes 3:4 --nproc-per-node "$SKYPILOT_NUM_GPUS_PER_NODE" \
+    run /job.toml --restart --nodes 3:4 \
     --checkpoint.folder "$CHECKPOINTS" --training.dataset_path "$DATASET" \
-    --elastic.device cuda --training.mixed_precision_param bfloat16 \
-    --training.mixed_precision_reduce bfloat16 --elastic.preemption_notice aws || code=$?
+    --elastic.device cuda --training.mixed_precision_reduce bfloat16 \
+    --elastic.preemption_notice aws || code=$?
   # This outlasts a preemption notice, so that SkyPilot sees a lost machine and not a failed task.
   if [ "$code" = 75 ]; then sleep 300; fi
   exit "$code"

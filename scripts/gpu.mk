@@ -29,12 +29,12 @@ endif
 ifeq ($(origin NODES),file)
 NODES := $(shell for n in 4 3 2 $(gpus); do [ $$(($(gpus) % n)) = 0 ] && echo $$n && break; done)
 endif
-per_node := $(shell echo $$(($(gpus) > $(NODES) ? $(gpus) / $(NODES) : 1)))
-override RUN := $(call default,elastic.device,cuda) \
-	$(if $(filter --nproc-per-node%,$(RUN)),,$(call default,elastic.nproc_per_node,$(per_node))) $(RUN)
-demo := $(call default,job.dump_folder,outputs/shakespeare-cuda) \
-	$(call default,training.mixed_precision_param,bfloat16)
+override RUN := $(call default,elastic.device,cuda) $(RUN)
+demo := $(call default,job.dump_folder,outputs/shakespeare-cuda)
 endif
+else
+# This libtorch cannot use the GPUs that the machine may have.
+on_cpu := $(call default,elastic.device,cpu)
 endif
 
 standin = $(abspath $(CARGO_TARGET_DIR))/release/standin

@@ -121,6 +121,8 @@ else
 fi
 export ELASTIC_TEST_DISK ELASTIC_TEST_COSTS=$CARGO_TARGET_DIR/test-costs.tsv
 : >"$ELASTIC_TEST_COSTS"
+# A job would refuse real GPUs that this libtorch cannot use. Their driver ignores this name.
+[ -n "${ELASTIC_TEST_GPUS:-}" ] || [ ! -e /dev/nvidiactl ] || export CUDA_VISIBLE_DEVICES=doubles
 # Four slots per CPU: see .config/nextest.toml.
 export TMPDIR NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$((4 * $(nproc)))}
 

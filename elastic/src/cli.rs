@@ -120,7 +120,8 @@ pub struct PlanArgs {
     /// Number of nodes. Without it, the job's elastic.min_nodes counts.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1 << 16))]
     pub nodes: u32,
-    /// Number of ranks per node. Without it, the job's elastic.nproc_per_node counts.
+    /// Number of ranks per node. Without it, the job's elastic.nproc_per_node counts, or the
+    /// machine's GPUs.
     #[arg(long, value_name = "K", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub gpus_per_node: u32,
     /// Keys of the configuration, as arguments.
@@ -184,8 +185,8 @@ pub struct RunArgs {
     )]
     pub nodes: Option<(u32, u32)>,
 
-    /// Number of worker processes on this node, one per GPU (elastic.nproc_per_node). `gpu` starts
-    /// one for each GPU of this machine, and is refused without one.
+    /// Number of worker processes on this node (elastic.nproc_per_node); by default one for each
+    /// visible GPU. `gpu` also refuses a machine without one.
     #[arg(long, value_name = "K", value_parser = workers, help_heading = "Membership")]
     pub nproc_per_node: Option<u32>,
 
@@ -475,9 +476,14 @@ impl RunArgs {
             fresh: self.fresh,
             trains: !self.print_config,
             is_dry_run: self.print_config,
+            hardware: self.hardware(),
             ..Context::default()
         };
         Resolved::load_with(self.config.as_deref(), &self.keys(), context, on_script_failure)
+    }
+
+    pub(crate) fn hardware(&self) -> config::Hardware {
+        config::Hardware::Here { nodes: self.standalone.unwrap_or(1) }
     }
 
     /// All that is said about keys of the configuration, as `--section.key`.

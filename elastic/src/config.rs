@@ -61,7 +61,8 @@ impl Config {
         kept.metrics.enable_wandb = current.metrics.enable_wandb;
         kept.parallelism.enable_async_tensor_parallel =
             current.parallelism.enable_async_tensor_parallel;
-        // elastic sets this key itself in every new job.
+        // elastic sets these keys itself in every new job.
+        kept.elastic.use_all_gpus = current.elastic.use_all_gpus;
         kept.job.revision = current.job.revision;
         let lost: Vec<_> = current.difference(&kept).into_iter().map(refuse).collect();
         if lost.is_empty() { Ok(released) } else { Err(ConfigError(lost)) }

@@ -35,7 +35,9 @@ const DEVICES: c_int = 8;
 
 /// GPUs that this process sees: `CUDA_VISIBLE_DEVICES` counts up to its first invalid entry.
 static VISIBLE: LazyLock<c_int> = LazyLock::new(|| {
-    let Ok(list) = std::env::var("CUDA_VISIBLE_DEVICES") else { return DEVICES };
+    // `scripts/test.sh` hides real GPUs with `doubles`.
+    let list = std::env::var("CUDA_VISIBLE_DEVICES").ok().filter(|list| list != "doubles");
+    let Some(list) = list else { return DEVICES };
     let exists = |entry: &&str| entry.trim().parse().is_ok_and(|gpu| (0..DEVICES).contains(&gpu));
     list.split(',').take_while(exists).count() as c_int
 });

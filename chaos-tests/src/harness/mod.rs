@@ -428,6 +428,10 @@ pub fn run_command(setup: &Setup, folder: &Path, prefix: &[String]) -> Command {
     if !is_given("--training.global_batch_size=") {
         command.arg(format!("--training.global_batch_size={}", setup.micro_batches));
     }
+    // The doubles show more GPUs than a test needs.
+    if is_given("--elastic.device=cuda") && !setup.arguments.iter().any(|it| it.contains("nproc")) {
+        command.arg("--elastic.nproc_per_node=1");
+    }
     if setup.arguments.iter().any(|argument| argument.ends_with(".py")) {
         return command;
     }

@@ -148,7 +148,7 @@ fn mlflow_uses_the_given_workspace_run_and_certificates() {
     let mut command = job.command("a", "a", "--metrics.enable_mlflow");
     server.receive(command.env("MLFLOW_TRACKING_SERVER_CERT_PATH", "missing.pem"));
     job.spawn("a", &mut command);
-    assert_says(&job.exit(&["a"], 0), "MLFLOW_TRACKING_SERVER_CERT_PATH = missing.pem");
+    assert_says(&job.exit(&["a"], 2), "MLFLOW_TRACKING_SERVER_CERT_PATH = missing.pem");
     let mut job = Job::fake();
     job.write("pace", "0");
     let mut command = job.command("a", "a", "--metrics.enable_mlflow");
@@ -256,14 +256,22 @@ fn a_divergence_and_its_rollback_reach_the_webhook() {
 }
 
 #[test]
-fn destinations_that_hang_or_are_missing_cost_only_warnings() {
+fn destinations_that_hang_or_are_missing_cost_a_job_that_has_trained_only_warnings() {
     // It never answers.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut job = Job::fake();
     add_keys(&job, "checkpoint.command = 'sleep 600'");
-    job.write("pace", "0");
     let address = listener.local_addr().unwrap().to_string();
-    start(&mut job, "a", TRACKERS, &address, "raise ImportError('No module named wandb')");
+    let missing = "raise ImportError('No module named wandb')";
+    start(&mut job, "a", TRACKERS, &address, missing);
+    assert_says(&job.exit(&["a"], 2), "metrics.enable_wandb: No module named wandb: install wandb");
+    assert_says(&job.run(&["a"], "--metrics.enable_mlflow", 2), "MLFLOW_TRACKING_URI is not set");
+    job.start(&["a"], "a", "");
+    job.trains(&["a"]);
+    job.kill_and_wait("a");
+
+    job.write("pace", "0");
+    start(&mut job, "a", TRACKERS, &address, missing);
     for words in ["finished: step 400", "metrics.enable_wandb has no effect"] {
         job.wait(words, |job| job.read("a.out").contains(words).then_some(()));
     }
@@ -444,19 +452,38 @@ fn div_2_a_loss_that_explodes_reaches_the_webhook_while_the_job_runs() {
 }
 
 #[test]
-fn a_job_on_the_cpu_beside_unusable_gpus_says_so_in_its_status_and_in_an_alert() {
-    let (mut job, server) = (Job::fake(), Server::start());
-    job.write("pace", "100000");
+fn a_worker_that_cannot_use_the_gpus_is_refused() {
+    let mut job = Job::fake();
     // The double's driver shows GPUs, which this job's worker cannot use.
     let double = chaos_tests::harness::elastic().with_file_name("deps/libnccl_double.so");
     std::os::unix::fs::symlink(double, job.path("libcuda.so.1")).unwrap();
     let mut command = job.command("a", "a", "--elastic.device auto");
-    server.receive(command.env("LD_LIBRARY_PATH", job.path("")).env("CUDA_VISIBLE_DEVICES", "0"));
-    job.spawn("a", &mut command);
-    job.trains(&["a"]);
-    let alert = job.wait("the alert", |_| server.alerts("gpus_unused").pop());
-    assert_says(alert["message"].as_str().unwrap(), "selects the CPU");
-    assert_says(&job.output("status", 0), "the GPUs are unused: ");
-    let status: Value = serde_json::from_str(&job.output("status --json", 0)).unwrap();
-    assert_eq!(status["job"]["unused_gpus"], alert["message"]);
+    job.spawn("a", command.env("LD_LIBRARY_PATH", job.path("")).env("CUDA_VISIBLE_DEVICES", "0"));
+    assert_says(&job.exit(&["a"], 2), "To train on the CPU, add --elastic.device cpu");
+}
+
+#[test]
+fn every_command_names_a_bucket_that_hangs_and_gives_up() {
+    // It never answers.
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    let mut job = Job::fake();
+    let mut commands = vec![("run", job.command("run", "run", "--checkpoint.folder s3://b/job"))];
+    for name in ["status", "stop", "events", "ckpt ls"] {
+        let mut command = job.elastic(&format!("{name} s3://b/job"));
+        job.capture(name, &mut command);
+        commands.push((name, command));
+    }
+    for (name, command) in &mut commands {
+        stay_local(command).env("AWS_ENDPOINT_URL", &endpoint);
+        job.spawn(name, command.envs([("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")]));
+    }
+    for (name, _) in commands {
+        let (code, said) = job.ended(name);
+        assert_ne!(code, Some(0), "{said}");
+        // One wait of 30 s has three such lines, and a second one would double them.
+        let reports = said.matches("s3://b has not answered for").count();
+        assert!((1..6).contains(&reports), "{name}: {said}");
+        assert_says(&said, "has been unavailable for");
+    }
 }

@@ -14,27 +14,27 @@ use super::{
     model::query,
     schema::{ComputePrecision, Device},
 };
-use crate::machine;
+use crate::{driver::CPU_ADVICE, machine};
 
 impl Config {
-    /// Replaces `elastic.device = "auto"` by `cpu` or `cuda`. Only the worker program knows
-    /// whether its libtorch supports CUDA, so it is asked if the driver sees a GPU.
-    ///
-    /// Returns a note for the user if a GPU stays unused.
-    pub fn resolve_device(&mut self) -> Option<String> {
-        if self.elastic.device != Device::Auto {
-            return None;
+    /// Replaces `elastic.device = "auto"` by `cuda` if the driver sees a GPU, and else by `cpu`.
+    pub fn resolve_device(&mut self) {
+        if self.elastic.device == Device::Auto {
+            self.elastic.device = if machine::has_gpu() { Device::Cuda } else { Device::Cpu };
         }
-        self.elastic.device = Device::Cpu;
-        if !machine::has_gpu() {
-            return None;
+    }
+
+    /// [`Self::resolve_device`] for a job that trains here. Only the worker program knows whether
+    /// its libtorch supports CUDA, so it is asked. A script has checked its own torch.
+    pub fn choose_device(&mut self) -> Result<()> {
+        let is_auto = self.elastic.device == Device::Auto;
+        self.resolve_device();
+        if !is_auto || !self.uses_gpus() || self.is_script() {
+            return Ok(());
         }
         let answer = self.worker_program().and_then(|worker| query(&worker, &["device"]));
         let reason = match answer.map_err(describe) {
-            Ok([device, _]) if device == "cuda" => {
-                self.elastic.device = Device::Cuda;
-                return None;
-            }
+            Ok([device, _]) if device == "cuda" => return Ok(()),
             Ok([_, stderr]) if stderr.is_empty() => {
                 "the worker cannot use this machine's GPU".into()
             }
@@ -45,7 +45,7 @@ impl Config {
                 format!("this machine has a GPU, but the worker's `device` command failed ({line})")
             }
         };
-        Some(format!("elastic.device = \"auto\" selects the CPU: {reason}"))
+        bail!("{reason}. {CPU_ADVICE}")
     }
 
     /// Whether training runs on GPUs, after [`Self::resolve_device`].

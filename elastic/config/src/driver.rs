@@ -12,6 +12,9 @@ const NO_DEVICE: u32 = 100;
 /// CUDA returns this code on machines with NVSwitches, until the fabric manager is up.
 const SYSTEM_NOT_READY: u32 = 802;
 
+/// Ends the refusal of a machine whose GPUs cannot be used.
+pub const CPU_ADVICE: &str = "To train on the CPU, add --elastic.device cpu";
+
 /// A driver error on a machine that has GPUs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {

@@ -11,7 +11,7 @@ use common::error::describe;
 use dcp::{Dir, Folder};
 
 use super::{
-    Config, ConfigError, Key, Origin, Problem, Resolved,
+    Config, ConfigError, Hardware, Key, Origin, Problem, Resolved,
     error::conflict,
     pretrained, resolve,
     schema::KEYS,
@@ -34,6 +34,8 @@ pub struct Context {
     pub is_dry_run: bool,
     /// The job is only tried, so its script must leave the user's models alone.
     pub is_trial: bool,
+    /// What the job runs on.
+    pub hardware: Hardware,
 }
 
 impl Context {
@@ -91,6 +93,7 @@ impl Resolved {
         };
         resolved.is_fresh = context.fresh;
         resolved.given = resolved.set_keys();
+        resolved.fit_to(context.hardware);
         // A printed configuration identifies a script's weights, so only a plan skips loading them.
         let is_plan = context.is_dry_run && context.ranks.is_some();
         resolved
@@ -109,6 +112,7 @@ impl Resolved {
             })?;
             resolved.mark_trainer_keys();
         }
+        resolved.fit_to_script();
         let mut resolved = resolve::checked(resolved)?;
         // A custom worker program reports its model's size, so the checks run again afterwards.
         resolved.config.ask_worker(context).map_err(conflict)?;

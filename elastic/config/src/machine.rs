@@ -45,6 +45,20 @@ pub fn gpu_count() -> usize {
     Gpu::count(&Libraries::default()).map_or(0, |count| count as usize)
 }
 
+/// How many visible GPUs, from the first on, are of one model. A workstation may have another one
+/// for its display, and other models round differently.
+#[must_use]
+pub fn equal_gpus() -> u32 {
+    let gpus = Gpu::list(&Libraries::default()).unwrap_or_default();
+    gpus.iter().take_while(|gpu| gpu.name == gpus[0].name).count() as u32
+}
+
+/// The compute capability of the first visible GPU, such as 90.
+pub(crate) fn gpu_capability() -> Option<u32> {
+    let (major, minor) = Gpu::list(&Libraries::default()).ok()?.first()?.capability;
+    Some(10 * major + minor)
+}
+
 /// Bytes of memory of the smallest among the first `count` visible GPUs.
 pub fn gpu_memory(count: u32) -> Option<u64> {
     let gpus = Gpu::list(&Libraries::default()).ok()?;

@@ -23,7 +23,7 @@ const PEAK_OVER_SUSTAINED: f64 = 1.25;
 /// The oldest compute capability that the engine's kernels and PyPI's torch 2.11 are built for.
 const OLDEST_SM: u32 = 75;
 /// The first compute capability with bfloat16 tensor cores.
-const BFLOAT16_SM: u32 = 80;
+pub(super) const BFLOAT16_SM: u32 = 80;
 
 /// How a rank runs its mesh. All ranks get the same values, except for `host` and `spare`.
 #[derive(Debug)]

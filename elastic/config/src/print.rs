@@ -64,6 +64,10 @@ impl Resolved {
             ("checkpoint", "keep_best") => {
                 return is_default && (config.validation.enable || config.is_script());
             }
+            ("training", "mixed_precision_param") => is_default,
+            ("elastic", "nproc_per_node" | "use_all_gpus") => {
+                return is_default || is_unset && config.elastic.use_all_gpus;
+            }
             ("lora", "alpha" | "merge") => {
                 is_default && config.checkpoint.initial_load_path.is_some()
             }

@@ -27,8 +27,9 @@ pub struct Resolved {
     pub empty_sections: Vec<String>,
     /// What the user should know, such as the keys that have no effect.
     pub notes: Vec<String>,
-    /// Why `elastic.device = "auto"` has selected the CPU of a machine with GPUs.
-    pub unused_gpus: Option<String>,
+    /// Why the checkpoint folder did not answer. The keys then have a new job's defaults, which
+    /// would be wrong for a stored one.
+    pub outage: Option<String>,
     /// `--fresh`. Use [`Self::start`] to find out what that means.
     pub is_fresh: bool,
     /// What [`Self::start`] has read.

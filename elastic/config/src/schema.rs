@@ -463,7 +463,8 @@ schema! {
         epochs: Option<f64> = None, Above(0.0, 1e6), Job;
         /// Dtype of master weights, optimizer state and reduced gradients.
         dtype: Precision = Precision::Float32, Anything, Identity;
-        /// Compute dtype of the forward and backward passes.
+        /// Compute dtype of the forward and backward passes. If unset, a new job takes bfloat16 on
+        /// GPUs that have it.
         mixed_precision_param: ComputePrecision = ComputePrecision::Float32, Anything, Identity later;
         /// Dtype in which gradients are accumulated and sent. bfloat16 halves the bytes of
         /// gradient reduction, and rounds every addition.
@@ -664,8 +665,12 @@ schema! {
         min_nodes: u32 = 1, Integers(1, 1 << 16), Job;
         /// Maximum number of training nodes. Additional nodes are idle spares.
         max_nodes: u32 = job::unstable::DEFAULT_MAX_NODES, Integers(1, 1 << 16), Job;
-        /// Number of worker processes on this node, one per GPU.
+        /// Number of worker processes on this node, one per GPU. If unset, one for each visible GPU,
+        /// or 1 on the CPU.
         nproc_per_node: u32 = 1, Integers(1, 1024), Node;
+        /// Whether an unset elastic.nproc_per_node takes all visible GPUs. If unset, true for a new
+        /// job, and otherwise the job's.
+        use_all_gpus: bool = false, Anything, Node later;
         /// The job fails after this many failures without a committed step between them.
         max_failures: u32 = 10, Integers(1, 1 << 20), Job;
         /// Exclude a node whose workers crash or hang this many times in a day, or more if other
@@ -734,8 +739,8 @@ schema! {
         /// Encrypt tensor traffic between machines with AES-256-GCM. CPU training only: NCCL
         /// traffic cannot be encrypted.
         encrypt_tensors: bool = false, Anything, Job;
-        /// Training device. auto uses GPUs if the driver and libtorch support them, and the CPU
-        /// otherwise. cuda fails without GPUs.
+        /// Training device. auto uses the CPU only if no GPU is visible, and fails if one cannot be
+        /// used. cuda also fails without GPUs.
         device: Device = Device::Auto, Anything, Node;
         /// Use the engine's fused GPU kernels, if they pass their check at a worker's start. All
         /// nodes must agree.

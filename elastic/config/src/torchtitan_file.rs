@@ -119,13 +119,13 @@ fn set_batch(resolved: &mut Resolved, microbatch: u32, context: Context) -> Resu
     let global = match config.training.global_batch_size {
         -1 if !degrees.contains(&-1) => i64::from(local) * degrees[0] * degrees[1],
         -1 if pipelined => {
-            let least = config.elastic.min_nodes * config.elastic.nproc_per_node;
+            let start = resolved.start();
+            let least = config.elastic.min_nodes * resolved.workers(context.hardware, &start);
             let ranks = context.ranks.unwrap_or(least);
             // A team is context × tensor ranks. With expert parallelism, it takes several batches.
             let degree = (ranks / keys.pipeline_parallel_degree / config.parallel().team()).max(1)
                 * config.expert_batches();
             // DATA-2: a job that continues on other nodes keeps the batch.
-            let start = resolved.start();
             let job = start.own_job().filter(|job| !job.checkpoint.create_seed_checkpoint);
             let continues =
                 start.resumed_job().is_none() && start.position().is_some_and(|at| at.step > 0);

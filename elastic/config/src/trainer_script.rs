@@ -232,6 +232,10 @@ impl Resolved {
         let applied = self.start_if_applied().map(|(start, _)| start).filter(has_older_defaults);
         let start = applied.unwrap_or_else(|| self.start());
         let stored = |name| start.own_job()?.trainer_argument(name);
+        if let Some(precision) = stored("precision") {
+            let key = "training.mixed_precision_param";
+            self.derive(key, &Value::Text(precision), "model.pretrained")?;
+        }
         let keys = &mut self.config.model;
         let commit = weights::revision(folder);
         let name = keys.pretrained.as_deref().unwrap_or_default();

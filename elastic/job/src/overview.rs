@@ -42,7 +42,7 @@ pub struct Overview {
     pub reason: Option<String>,
     /// Why a node was last refused, unless a newer node has trained since.
     pub refusal: Option<String>,
-    /// Why the node that made this overview trains on its CPU, although it has GPUs.
+    /// In a record of 0.6.0: why a node trained on its CPU, although it had GPUs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unused_gpus: Option<String>,
     /// When training paused or ended, or the job fell silent.

@@ -170,6 +170,18 @@ fn nccl_defaults() -> Vec<(&'static str, &'static str)> {
     transport::collective::unstable::nccl_defaults()
 }
 
+/// For a process whose torch sees no GPU: fails if the driver does.
+#[pyfunction]
+fn check_no_gpu() -> PyResult<()> {
+    use config::driver::{CPU_ADVICE, version_advice};
+    if !config::machine::has_gpu() {
+        return Ok(());
+    }
+    let advice = version_advice();
+    let why = format!("the NVIDIA driver sees a GPU, but torch does not: {advice}. {CPU_ADVICE}");
+    Err(PyValueError::new_err(why))
+}
+
 /// Hides the secrets among a script's arguments in the worker's own log. Returns them.
 #[pyfunction]
 fn hide_secrets(words: Vec<String>) -> Vec<String> {
@@ -232,6 +244,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(step::clip_coefficient, module)?)?;
     module.add_function(wrap_pyfunction!(calls::signatures, module)?)?;
     module.add_function(wrap_pyfunction!(identities::identities, module)?)?;
+    module.add_function(wrap_pyfunction!(check_no_gpu, module)?)?;
     module.add_function(wrap_pyfunction!(hide_secrets, module)?)?;
     module.add_function(wrap_pyfunction!(mask_secrets, module)?)?;
     module.add_function(wrap_pyfunction!(download, module)?)?;

@@ -46,7 +46,7 @@ def to_fleet_files(kind, wheel, steps, doubles):
     assert Path("demo/requirements.txt").exists() == (kind != "llama")
     assert ("pip install -r requirements.txt" in started) == (kind != "llama")
     limit = f"--training.steps {steps}"
-    on_the_cpu = printed(started, "elastic run").removesuffix(" --elastic.device cuda")
+    on_the_cpu = f"{printed(started, 'elastic run')} --standalone 1"
     step, digest = result(shell(f"{on_the_cpu} {limit}"))
     assert step == steps
     plan = shell(f"{printed(started, 'elastic plan', DOLLARS=1.5)} {limit}")

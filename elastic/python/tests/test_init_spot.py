@@ -1,10 +1,13 @@
 """What `elastic init --spot` refuses and warns of. test_fleet.py runs the files that it writes."""
 
+import json
+import math
 import os
 import re
 import runpy
 import shlex
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -50,6 +53,16 @@ COMMAND = (
         ("aws", "aws --secret NAME=value", "only the variable's name"),
         ("aws", "aws --max-node-hours 0", "--max-node-hours"),
         ("aws", "skypilot --max-node-hours 1", "need --spot aws"),
+        ("aws", "aws --nproc-per-node 2", "g6.xlarge has 1 GPU"),
+        ("aws", "aws --metrics.enable_wandb --secret WANDB_API_KEY", "would lack wandb"),
+        ("aws", "aws --metrics.enable_wandb --without wandb", "add --secret WANDB_API_KEY"),
+        ("aws", "aws --metrics.enable_mlflow", "add --secret MLFLOW_TRACKING_URI"),
+        (
+            "aws",
+            "aws --model.dim 2048 --model.n_layers 30 --model.hidden_dim 8192 --model.n_heads 16 "
+            "--model.n_kv_heads 16",
+            "raise it to 2",
+        ),
     ],
 )
 def test_a_fleet_that_cannot_work_is_not_written(old, new, error):
@@ -67,6 +80,28 @@ def warnings(line):
     return Process(ELASTIC, *shlex.split(line)).finish().partition("before you rent")[2]
 
 
+def refusal(line):
+    Path(WHEEL).touch()
+    shutil.rmtree("fleet", ignore_errors=True)
+    said = Process(ELASTIC, *shlex.split(line)).finish(2)
+    assert not Path("fleet").exists()
+    return said.partition("this fleet would fail")[2]
+
+
+def test_an_aws_fleet_has_a_cap_with_room_for_its_plan():
+    Process(ELASTIC, "init").finish()
+    Path(WHEEL).touch()
+    said = Process(ELASTIC, *shlex.split(COMMAND), "--training.steps=100000000").finish()
+    [cap] = re.findall(r"after (\d+) node hours", said)
+    assert f"MaxNodeHours={cap} " in Path("fleet/up.sh").read_text()
+    assert "bash fleet/up.sh MaxNodeHours=HOURS" in said
+    line = "plan job.toml --instance-type g6.xlarge --nodes 1:2 --json --training.steps=100000000"
+    sizes = json.loads(subprocess.check_output([ELASTIC, *line.split()]))["sizes"]
+    assert int(cap) == math.ceil(3 * max(it["node_hours"] for it in sizes) + 4) > 10
+    warnings(f"{COMMAND} --max-node-hours 7")
+    assert "MaxNodeHours=7 " in Path("fleet/up.sh").read_text()
+
+
 def test_the_missing_bucket_and_size_are_named_together():
     Process(ELASTIC, "init").finish()
     said = Process(ELASTIC, *shlex.split(COMMAND.split(" --checkpoint.folder")[0])).finish(2)
@@ -79,16 +114,15 @@ def test_likely_mistakes_are_listed_together():
     assert "no faster than with 1" in warnings(f"{COMMAND} --gbit 0.01")
     Path("requirements.txt").write_text("-r more.txt\n")
     flags = "--training.steps 100000000 --max-node-hours 0.1 --metrics.enable_tensorboard"
-    flags += " --metrics.enable_wandb --gpu L4 --nproc-per-node 4"
+    flags += " --gpu L4 --nproc-per-node 4"
     said = warnings(f"{COMMAND} {flags}".replace("g6.", "g9."))
     expected = ["more.txt", "--max-node-hours is 0.1", "TensorBoard files", "assumes 25 Gbit/s"]
-    expected += ["WANDB_API_KEY", "would lack wandb", "at most 4 of the 8 GPUs"]
+    expected += ["at most 4 of the 8 GPUs"]
     assert [it for it in expected if it not in said] == [], said
-    said = warnings(f"{COMMAND} --nproc-per-node 2 --gpu H100")
-    assert "g6.xlarge has 1 GPU" in said and "has L4 GPUs" in said
+    assert "has L4 GPUs" in warnings(f"{COMMAND} --gpu H100")
 
 
-def test_nodes_use_all_gpus_unless_that_would_change_the_batch():
+def test_nodes_use_all_gpus_if_the_job_can():
     Process(ELASTIC, "init").finish()
     command = COMMAND.replace("g6.xlarge", "g6.12xlarge").replace("max_nodes 2", "max_nodes 1")
     assert not warnings(command)
@@ -100,9 +134,11 @@ def test_nodes_use_all_gpus_unless_that_would_change_the_batch():
     pipeline = "--elastic.min_nodes 3 --elastic.max_nodes 3 --training.global_batch_size 6 "
     pipeline += "--parallelism.pipeline_parallel_degree 3 --model.n_layers 12"
     assert "uses 1 of its 4" in warnings(command.replace("--elastic.max_nodes 1", pipeline))
-    for flag in ("--training.global_batch_size=-1", "--elastic.nproc_per_node 1", packed):
-        assert "uses 1 of its 4 GPUs" in warnings(f"{command} {flag}")
-        assert "nproc_per_node=4" not in Path("fleet/run.sh").read_text()
+    assert "uses 1 of its 4 GPUs" in warnings(f"{command} --elastic.nproc_per_node 1")
+    assert "nproc_per_node=1" in Path("fleet/run.sh").read_text()
+    for flag in ("--training.global_batch_size=-1", packed):
+        assert "of its 4 GPUs" not in warnings(f"{command} {flag}")
+        assert "nproc_per_node=4" in Path("fleet/run.sh").read_text()
 
 
 def test_only_a_gated_model_needs_the_token(monkeypatch):
@@ -117,7 +153,8 @@ def test_only_a_gated_model_needs_the_token(monkeypatch):
             # It names this machine's cache.
             job = printed(f"finetune some/{name} --data data.jsonl --sft.examples_per_step 16")
             Path("job.toml").write_text(job)
-            assert ("some/gated is gated" in warnings(COMMAND)) == (name == "gated")
+            said = refusal(COMMAND) if name == "gated" else warnings(COMMAND)
+            assert ("some/gated is gated" in said) == (name == "gated")
         assert "gated" not in warnings(f"{COMMAND} --secret HF_TOKEN")
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     assert "this machine's token" in warnings(COMMAND)
@@ -127,12 +164,16 @@ def test_what_a_script_would_lack_is_named():
     Process(ELASTIC, "init").finish()
     Path("helper.py").write_text(f"DATA = {os.path.abspath('job.toml')!r}\n")
     with Path("train.py").open("a") as script:
+        script.write("Path('tuned').mkdir(exist_ok=True)\n")
         script.write("import helper\ndef later():\n    import peft, tokenizers\n")
     command = COMMAND.replace("job.toml", "train.py")
-    said = warnings(command)
+    said = refusal(command)
     expected = ["would lack peft, tokenizers", "--include text.txt", "--include helper.py"]
     expected.append(f"helper.py names {os.getcwd()}/job.toml")
     assert [it for it in expected if it not in said] == [], said
+    optional = f"--without peft --without tokenizers --without {os.getcwd()}/job.toml"
+    Path("tuned").mkdir(exist_ok=True)
+    assert "lack" not in warnings(f"{command} --include text.txt --include helper.py {optional}")
     Path("requirements.txt").write_text("PEFT>=0.1  # it needs tokenizers\ntransformers[torch]\n")
     Path("helper.py").write_text("")
     assert "lack" not in warnings(f"{command} --include text.txt --include helper.py")
@@ -147,7 +188,7 @@ def test_a_fine_tune_in_another_folder_brings_its_packages_and_needs_weights():
     assert "weights" not in warnings(command)
     assert "-rsub/requirements.txt" in Path("fleet/run.sh").read_text()
     os.remove("model/model.safetensors")
-    assert "model has no weights" in warnings(command)
+    assert "model has no weights" in refusal(command)
 
 
 def test_the_starter_script_finds_its_data_after_both_have_moved():
@@ -177,6 +218,15 @@ def test_the_group_does_not_shrink_while_its_nodes_run(monkeypatch):
     for wanted, size in [(2, 3), (5, 5)]:
         status = {"capacity": {"wanted": wanted}, "job": {"condition": "training", "held": False}}
         assert scaler["wanted_size"](state, status) == size
+
+
+@pytest.mark.parametrize(("gpu", "is_too_old"), [("B200", False), ("B300", True)])
+def test_a_b300_needs_a_torch_that_compiles_for_it(gpu, is_too_old):
+    Process(ELASTIC, "init").finish()
+    Path("requirements.txt").write_text("torch==2.10.0\n")
+    command = COMMAND.replace("job.toml", "train.py").replace("g6.", "g9.")
+    said = warnings(f"{command} --gpu {gpu} --include text.txt")
+    assert ("this GPU needs torch 2.11" in said) == is_too_old
 
 
 def test_a_job_that_fits_only_without_its_dropout_gets_a_warning():

@@ -6,6 +6,7 @@ import re
 import shutil
 import signal
 import subprocess
+import tarfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -98,13 +99,68 @@ def test_a_rollback_keeps_the_batch_on_more_nodes() -> None:
 
 
 @pytest.mark.usefixtures("paced")
-def test_idle_gpus_are_named_and_the_join_line_uses_all() -> None:
-    says(first := node(1, free_port(), prefix=[NULL], CUDA_VISIBLE_DEVICES="0,1,2"), "\nstep ")
-    assert "this machine uses 1 of its 3 GPUs" in first.output()
-    assert "job.toml --nproc-per-node gpu --join" in first.output()
-    assert "training on 1 of 3 GPUs" in status()
-    every = [NULL, ELASTIC, "run", "--nproc-per-node=gpu", "--print-config"]
-    assert "nproc_per_node = 2 " in Process(*every, CUDA_VISIBLE_DEVICES="0,1").finish()
+def test_the_plain_command_trains_on_all_gpus_in_bfloat16() -> None:
+    port = free_port()
+    first = node(
+        1, port, "--training.global_batch_size=3", prefix=[NULL], CUDA_VISIBLE_DEVICES="0,1"
+    )
+    says(first, "\nstep ")
+    assert "bfloat16" in first.output() and "nproc" not in first.output()
+    assert "training on 2 of 2 GPUs" in status()
+    flags = "--training.global_batch_size=3", "--nproc-per-node=1", f"--join=127.0.0.1:{port}"
+    second = node(2, port, *flags, prefix=[NULL], CUDA_VISIBLE_DEVICES="2,3")
+    second.until(lambda: "training on 3 of 4 GPUs" in status())
+    assert "this machine uses 1 of its 2 GPUs" in second.output()
+
+
+def derived(*flags: str, gpus: str = "0,1,2,3,4", **env: str) -> tuple[int, str]:
+    """The workers of a node and the precision that `elastic run` would take."""
+    command = NULL, ELASTIC, "run", "--print-config", *flags
+    text = Process(*command, CUDA_VISIBLE_DEVICES=gpus, **env).finish()
+    [workers] = re.findall(r"(?m)^(?:# )?nproc_per_node = (\d+)", text)
+    [precision] = re.findall(r'(?m)^(?:# )?mixed_precision_param = "(\w+)"', text)
+    return int(workers), precision
+
+
+def test_the_gpus_decide_only_what_a_new_job_leaves_unset() -> None:
+    assert derived() == (5, "bfloat16")
+    assert derived("--standalone=2") == (2, "bfloat16")
+    assert derived(NULL_CUDA_GPU="T4") == (5, "float32")
+    assert derived(gpus="") == derived("--elastic.device=cpu") == (1, "float32")
+    assert derived("--nproc-per-node=1", "--training.mixed_precision_param=fp32") == (1, "float32")
+    with tarfile.open(ROOT / "chaos-tests/released/0844922c/best.tar.gz") as stored:
+        stored.extractall(filter="data")
+    assert derived() == (1, "float32")
+    assert derived("--fresh") == (5, "bfloat16")
+
+
+def test_a_job_keeps_its_precision_on_another_machine() -> None:
+    job = "job.toml", "--lr_scheduler.total_steps=9"
+    run(1, *job, "--training.steps=1").finish()
+    assert derived() == (5, "float32")
+    bfloat16 = "--training.mixed_precision_param=bfloat16"
+    run(1, *job, "--training.steps=1", "--fresh", bfloat16).finish()
+    resumed = run(1, *job, "--training.steps=2").finish()
+    quiet = run(1, *job, "--training.steps=2", "--fresh", bfloat16).finish()
+    assert weights(resumed) == weights(quiet)
+
+
+def test_elastic_finetune_takes_all_gpus_too() -> None:
+    write_model()
+    write_records()
+    command = NULL, ELASTIC, "finetune", "model", "--data=data.jsonl", "--print-config"
+    text = Process(*command, CUDA_VISIBLE_DEVICES="0,1,2").finish()
+    assert "nproc_per_node = 3 " in text and 'mixed_precision_param = "bfloat16"' in text
+
+
+@pytest.mark.parametrize("file", ["job.toml", "starter/train.py"])
+def test_gpus_that_torch_cannot_use_never_mean_the_cpu(file: str) -> None:
+    env = old_driver() | {"CUDA_VISIBLE_DEVICES": "0"}
+    Process(ELASTIC, "init", "starter").finish()
+    command = ELASTIC, "run", file, "--standalone=1"
+    said = Process(*command, "--training.steps=1", **env).finish(2)
+    assert "To train on the CPU, add --elastic.device cpu" in said
+    assert not Path("outputs/checkpoint").exists()
 
 
 def test_a_driver_that_is_starting_is_retried_and_never_means_the_cpu() -> None:

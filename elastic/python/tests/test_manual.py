@@ -29,7 +29,7 @@ LARGE_MODEL = "Qwen/Qwen3-8B"
 # So that each mesh of a short job prints a line.
 EVERY_STEP = "--metrics.log_freq 1"
 # So that the starter fine-tune outlasts the restart of a node.
-MORE_STEPS = {"float32": "float32 --training.epochs 4 --training.global_batch_size 6"}
+MORE_STEPS = {"device cpu": "device cpu --training.epochs 4 --training.global_batch_size 6"}
 
 
 @pytest.fixture(autouse=True)
@@ -95,7 +95,6 @@ def check_readme() -> tuple[int, str]:
         page.run("elastic ckpt to-hf")
         AUTO.from_pretrained(page.folder / "hf-model")
         page.substitute("s3://my-bucket/my-run", "bucket --print-config")
-        page.substitute("--elastic.device cuda", "--elastic.device cpu")
         assert re.search(r"\nmin_nodes = 4\b", page.run("--min-nodes 4"))
     return result(output)
 
@@ -122,9 +121,9 @@ def test_campaign_finetune_guide() -> None:
     Process(ELASTIC, "init", "examples", "--finetune").finish()
     Path("examples/data.jsonl").rename("chats.jsonl")
     with Page("docs/guides/finetune.md") as page:
-        page.substitute(" --elastic.device cuda", "")
+        page.substitute("run finetune.toml", f"run finetune.toml --listen 127.0.0.1:{free_port()}")
         page.run("elastic init")
-        page.run("--standalone 1")
+        page.run("elastic run")
     migrating = Page("docs/reference/migrating.md")
     assert "weights sha256" in migrating.run("--train.max_norm 1")
 
@@ -198,7 +197,7 @@ def test_campaign_trainer_guide() -> None:
     # transformers takes a folder before a name on the hub.
     write_model(SMALL_MODEL)
     with Page("docs/guides/trainer.md", {"max_steps=40": "max_steps=100"}) as page:
-        page.skip("pip install", "--nproc-per-node gpu")
+        page.skip("pip install", "--nodes 2:8")
         page.save("train.py", "trainer.train()")
         page.patch("train.py", "+import elastic")
         check_script_guide(page)
@@ -316,7 +315,7 @@ def test_campaign_clusters_guide() -> None:
         "--join": '--node-id "$NAME" --listen "$ADDRESS" --join',
         "host1:29400": addresses["host1"],
         "host2:29400": addresses["host2"],
-        "--elastic.device cuda": "--training.steps 20",
+        "--restart": "--restart --training.steps 20",
     }
 
     def on_all_nodes(words: str) -> str:

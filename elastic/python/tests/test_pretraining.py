@@ -127,8 +127,8 @@ class Reader:
         self.page.substitute("llama-1b", self.name)
         self.run("--print-job")
 
-    def shell(self, script, **variables):
-        return self.page.shell(script, ".", **{"AWS_REGION": "us-east-1"} | variables).finish()
+    def shell(self, script, code=0, **variables):
+        return self.page.shell(script, ".", **{"AWS_REGION": "us-east-1"} | variables).finish(code)
 
     def run(self, words, **variables):
         return self.shell(self.page.take(words), **variables)
@@ -148,7 +148,7 @@ class Reader:
         # Without the flag, the nodes would refuse the last phase.
         forgetful = self.page.take("elastic init last").partition("\nbash")[0]
         forgetful = forgetful.replace("--job.reconfigure", "").replace("init last", "init other")
-        assert re.search(r"(?s)warning.*--job\.reconfigure", self.shell(forgetful))
+        assert re.search(r"(?s)would fail.*--job\.reconfigure", self.shell(forgetful, 2))
         status = train("last/up.sh")
         assert status["step"] == self.all_steps
         assert status["digests"]["weights_sha256"] == self.weights_of_one_run()

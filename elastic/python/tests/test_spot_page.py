@@ -48,7 +48,6 @@ SUBSTITUTIONS = {
     "steps = 2500": "steps = 100000",
     "[optimizer]": "[lr_scheduler]\ntotal_steps = 100000\n[optimizer]",
     "last_save_in_hf = true": "",
-    "--nproc-per-node gpu --elastic.device cuda": "--elastic.device cpu",
     # So that two of the three nodes train on.
     "--nodes 3:8": "--nodes 2:8",
     "min_nodes = 3": "min_nodes = 2",

@@ -10,7 +10,7 @@ Flags, as LitGPT spells them:
   --data.prompt_style STYLE            auto, chat or alpaca [auto]
   --data.mask_prompt BOOL              Compute the loss on responses only [true]
   --out_dir DIR                        Logs, checkpoints and the export [out/finetune/lora]
-  --devices N, --num_nodes N           GPUs per node, and nodes [1]
+  --devices N, --num_nodes N           GPUs per node [all], and nodes [1]
   --precision P                        bf16-mixed, 16-mixed or 32-true [bf16-mixed with a GPU]
   --quantize Q                         bnb.nf4 or bnb.nf4-dq
   --lora_r N                           Rank of the adapters; 0 trains all weights [8]

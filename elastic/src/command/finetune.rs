@@ -180,11 +180,11 @@ fn run_as(
     if run.supervises() {
         return run.execute();
     }
-    let has_precision = flags.iter().any(|(flag, _)| flag == "precision");
-    if !finetunes && run.prints_job() && !has_precision && !config::machine::has_gpu() {
+    let has_devices = flags.iter().any(|(flag, _)| flag == "devices");
+    if !finetunes && run.prints_job() && !has_devices && !config::machine::has_gpu() {
         console::err(
             "elastic: note: by default, this job file is for this machine, which has no GPU. For \
-             GPUs, pass --precision bf16-mixed, and their number as --devices",
+             GPUs, pass their number as --devices",
         );
     }
     let args = &mut run.args;

@@ -22,7 +22,7 @@ const RUN_SUMMARY: [(&str, &str); 10] = [
     ("print_config", "Print every setting with its value, then exit"),
     ("min_nodes", "Wait until this many nodes are ready"),
     ("max_nodes", "Train on at most this many nodes; others are spares"),
-    ("nproc_per_node", "Workers on this node; `gpu` starts one for each GPU"),
+    ("nproc_per_node", "Workers on this node; by default one for each GPU"),
     ("standalone", "Run N nodes on this machine"),
     ("join", "Addresses of the job's nodes"),
     ("token", "The secret that admits a node"),

@@ -128,9 +128,6 @@ fn condition_lines(job: &Overview) -> Vec<String> {
 fn overview_of(status: &Status, agents: &[Status]) -> Overview {
     let leader = agents.iter().find(|agent| status.leader.as_ref() == Some(&agent.node));
     let mut overview = Overview::of(&leader.unwrap_or(status).job);
-    // The leader's machine may have no GPUs.
-    let unused_gpus = agents.iter().find_map(|agent| Overview::of(&agent.job).unused_gpus);
-    overview.unused_gpus = overview.unused_gpus.or(unused_gpus);
     // A worker that stands by keeps its last step.
     let workers =
         agents.iter().flat_map(|agent| &agent.workers).filter(|worker| worker.rank.is_some());

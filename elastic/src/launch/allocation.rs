@@ -123,7 +123,9 @@ impl Allocation {
             return Ok(Self { name, ..Self::default() });
         }
         let mut found = scheduled?;
-        if let Some(workers) = env("PET_NPROC_PER_NODE").filter(|workers| workers != "1")
+        let own = resolved.config.elastic.nproc_per_node;
+        if let Some(workers) = env("PET_NPROC_PER_NODE").and_then(|it| it.parse::<u32>().ok())
+            && ![1, own].contains(&workers)
             && !is_set("elastic.nproc_per_node")
         {
             let note =

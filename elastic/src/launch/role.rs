@@ -22,8 +22,6 @@ pub(crate) struct Inherited {
     pub(crate) is_restart: bool,
     /// The launcher resolves `elastic.device` once for all nodes.
     pub(crate) uses_gpus: bool,
-    /// See [`config::Resolved::unused_gpus`].
-    pub(crate) unused_gpus: Option<String>,
     pub(crate) has_generated_token: bool,
     /// The launcher's command, which resumes the job.
     pub(crate) resume_command: String,

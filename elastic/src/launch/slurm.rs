@@ -38,7 +38,7 @@ pub(super) fn step(variable: Environment) -> Result<Option<Step>, String> {
     if tasks.is_some_and(|tasks: usize| tasks != nodes.len()) {
         return Err(format!(
             "Slurm started {} tasks on {} nodes, but elastic needs one task per node: use srun \
-             --ntasks-per-node=1 with --nproc-per-node, or train alone with --nodes 1",
+             --ntasks-per-node=1, or train alone with --nodes 1",
             tasks.unwrap_or_default(),
             nodes.len()
         ));

@@ -59,8 +59,6 @@ pub(crate) struct Group<'a> {
     pub(crate) token: String,
     /// The GPUs of each node; empty on the CPU.
     pub(crate) gpus: Vec<String>,
-    /// See [`Inherited::unused_gpus`].
-    pub(crate) unused_gpus: Option<String>,
     pub(crate) resume_command: String,
     /// See [`Inherited::stderr`].
     pub(crate) stderr: Option<RawFd>,
@@ -193,7 +191,6 @@ impl Launcher<'_> {
             is_founder: index == 0,
             is_restart: self.nodes[index].starts > 0,
             uses_gpus: !gpus.is_empty(),
-            unused_gpus: self.group.unused_gpus.clone(),
             has_generated_token: args.token.is_none(),
             resume_command: resume_command.clone(),
             flags: console::flags().to_vec(),

@@ -26,12 +26,8 @@ pub(crate) fn device(wanted: schema::Device, slot: u32) -> Result<Device, String
         Err(why) if wanted == schema::Device::Cuda => {
             Err(format!("elastic.device = \"cuda\": {why}"))
         }
-        Err(why) => {
-            if machine::has_gpu() {
-                tracing::warn!("training on the CPU: {why}");
-            }
-            Ok(Device::Host)
-        }
+        Err(why) if machine::has_gpu() => Err(why),
+        Err(_) => Ok(Device::Host),
     }
 }
 

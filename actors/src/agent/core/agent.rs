@@ -19,7 +19,6 @@ pub struct AgentCore {
     pub(super) leadership: Option<Leadership>,
     pub(super) quorum: Quorum,
     pub(super) failure_domain: Option<String>,
-    pub(super) unused_gpus: Option<String>,
     pub(super) verifier: Verifier,
     pub(super) requests: Requests,
     pub(super) shutdown: Shutdown,
@@ -77,7 +76,6 @@ impl AgentCore {
             leadership: None,
             quorum: Quorum::new(timeouts, at.now),
             failure_domain: None,
-            unused_gpus: None,
             verifier: Verifier::default(),
             requests: Requests::default(),
             shutdown: Shutdown::default(),
@@ -133,11 +131,6 @@ impl AgentCore {
         let is_wanted = self.offer.as_ref().is_some_and(|offer| self.cx.job.gives_way_to(offer));
         self.workers.enter_era(&mut self.cx, old, is_wanted);
         self.shutdown = previous.shutdown.into_next_era();
-    }
-
-    /// Sets why this node trains on its CPU although it has GPUs, for its status and the record.
-    pub(crate) fn set_unused_gpus(&mut self, why: Option<String>) {
-        self.unused_gpus = why;
     }
 
     /// Sets this node's `elastic.failure_domain`, over which the leader spreads the voters.

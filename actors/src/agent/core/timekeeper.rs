@@ -209,7 +209,6 @@ impl AgentCore {
             waiting: self.waiting(),
         };
         let mut overview = Overview::new(&cx.job, seen);
-        overview.unused_gpus.clone_from(&self.unused_gpus);
         overview.node_micros = self.node_time().total();
         overview.validations = cx.time.clock.validations();
         if let Some((incarnations, why)) = &cx.other_release

@@ -184,16 +184,8 @@ impl EraState {
         entered: Entered,
         notices: mpsc::Sender<Notice>,
     ) -> Result<(Self, Sources), Error> {
-        let Entered {
-            member,
-            endpoint,
-            checkpoints,
-            seeds,
-            voters,
-            may_resume,
-            validation_work,
-            unused_gpus,
-        } = entered;
+        let Entered { member, endpoint, checkpoints, seeds, voters, may_resume, validation_work } =
+            entered;
         let Member { store, group, applied, gate, contact } = member;
         let Endpoint { control, events, address } = endpoint;
         let node_folder = options.node_folder();
@@ -223,7 +215,6 @@ impl EraState {
         core.set_failure_domain(config["elastic"]["failure_domain"].as_str().map(Into::into));
         core.set_may_resume(may_resume);
         core.expect_validation(validation_work);
-        core.set_unused_gpus(unused_gpus);
 
         let sources = Sources {
             links: events,

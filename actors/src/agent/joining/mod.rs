@@ -69,8 +69,6 @@ pub(crate) struct Entered {
     pub(crate) may_resume: bool,
     /// See [`EntryPolicy::validation_work`].
     pub(crate) validation_work: f64,
-    /// See [`EntryPolicy::unused_gpus`].
-    pub(crate) unused_gpus: Option<String>,
 }
 
 /// Makes this node a member of its job's control group, or breaks with the agent's outcome.
@@ -149,6 +147,5 @@ pub(crate) async fn enter(
         voters,
         may_resume,
         validation_work,
-        unused_gpus: policy.unused_gpus(),
     }))
 }

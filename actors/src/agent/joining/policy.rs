@@ -54,11 +54,6 @@ pub trait EntryPolicy: Policy {
         0.0
     }
 
-    /// Why this node trains on its CPU, although it has GPUs.
-    fn unused_gpus(&self) -> Option<String> {
-        None
-    }
-
     /// Refuses a node whose settings are outdated by the time that it enters the job.
     fn check_entry(&self) -> Result<(), String> {
         Ok(())

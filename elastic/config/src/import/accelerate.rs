@@ -54,8 +54,8 @@ pub(super) fn convert(import: &mut Import) -> Result<()> {
             bail!("num_processes = {processes} is not a multiple of num_machines = {machines}");
         }
         import.set("elastic.nproc_per_node", processes / machines)?;
-    } else if is_distributed {
-        import.skipped.push("num_processes is not given: set elastic.nproc_per_node".into());
+    } else if !is_distributed {
+        import.set("elastic.nproc_per_node", 1_i64)?;
     }
     let multi_cpu = import.take_if("distributed_type", "MULTI_CPU");
     if import.take("use_cpu")? == Some(true) || multi_cpu {

@@ -9,7 +9,7 @@ use super::{
     flags::{Flags, argument},
     litgpt,
 };
-use crate::{Config, Keys, Resolved, Start, machine, value::Value};
+use crate::{Config, Keys, Resolved, Start, value::Value};
 
 /// LitGPT's switches, their defaults, and the layers that they give adapters.
 pub(super) const TARGETS: [(&str, bool, &str); 6] = [
@@ -137,15 +137,12 @@ pub fn finetune_keys(
     if counts_examples {
         import.skip("train.global_batch_size", "sft.examples_per_step replaces it");
     }
-    if let Some(devices @ ("auto" | "-1")) = import.peek("devices").as_deref() {
-        bail!("--devices {devices}: give the number of GPUs of a node");
-    }
     import.default_to("lora_r", "8");
     let is_full = import.peek("lora_r").as_deref() == Some("0");
     let mut with_litgpt_defaults = flags.config_files().next().is_some().then(|| import.clone());
     import.default_to("train.learning_rate", &crate::fine_tuning_rate(!is_full).to_string());
     import.default_to("out_dir", if is_full { "out/finetune/full" } else { "out/finetune/lora" });
-    import.default_to("precision", if machine::has_gpu() { "bf16-mixed" } else { "32-true" });
+    let has_precision = import.peek("precision").is_some();
     import.default_to("logger_name", "tensorboard");
     let names_targets = TARGETS.iter().any(|(switch, ..)| import.peek(switch).is_some());
     let has_warmup = import.peek("train.lr_warmup_steps").is_some();
@@ -173,6 +170,9 @@ pub fn finetune_keys(
             ));
         }
         import.skipped.splice(..0, notes);
+    }
+    if !has_precision {
+        import.ours.remove("training.mixed_precision_param");
     }
     if counts_examples {
         import.ours.remove("training.global_batch_size");

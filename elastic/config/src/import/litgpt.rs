@@ -102,10 +102,9 @@ pub(super) fn convert_training(import: &mut Import, finetunes: bool) -> Result<(
         import.skip("precision", "master weights are always float32, so mixed precision is used");
         import.default_to("precision", &kind.replace("true", "mixed"));
     }
-    import.default_to("devices", if finetunes { "1" } else { "auto" });
-    if matches!(import.peek("devices").as_deref(), Some("auto" | "-1")) {
-        import.skip("devices", "set elastic.nproc_per_node to the number of GPUs of a node");
-    }
+    // Without a number, a node takes all of its GPUs.
+    import.take_if("devices", "auto");
+    import.take_if("devices", "-1");
     import.rename("", &RENAMED)?;
     // LitGPT's FSDP strategy for fine-tuning recomputes every block.
     let is_several = |key| import.get::<u32>(key).is_some_and(|count| count > 1);

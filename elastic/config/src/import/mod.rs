@@ -265,7 +265,7 @@ mod tests {
                 &format!(
                     "parallelism.sharding={ours} training.enable_cpu_offload activation_checkpoint.mode=full"
                 ),
-                &["model,", "num_processes", "fsdp_config.new"],
+                &["model,", "fsdp_config.new"],
             );
         }
     }

@@ -53,7 +53,7 @@ pub fn pretrain_keys(
         let count = machine::gpu_count().max(1);
         import.theirs.insert("devices".into(), Value::Integer(count as i64));
     }
-    import.default_to("precision", if machine::has_gpu() { "bf16-mixed" } else { "32-true" });
+    let has_precision = import.peek("precision").is_some();
     let initial = import.peek("initial_checkpoint_dir").and_then(|folder| local_folder(&folder));
     let mut tokenizer: Option<String> = import.take("tokenizer_dir")?;
     let name = import.peek("model_config.name").or(import.peek("model_name"));
@@ -79,6 +79,9 @@ pub fn pretrain_keys(
     }
     let finetunes = false;
     litgpt::convert_training(&mut import, finetunes)?;
+    if !has_precision {
+        import.ours.remove("training.mixed_precision_param");
+    }
     import.skip("compiler", "the engine has its own kernels, and compiles nothing");
     for (strategy, sharding) in [("fsdp", "zero3"), ("ddp", "none")] {
         if import.take_if("strategy", strategy) {

@@ -2,11 +2,13 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
+    error::Error,
+    fs, io,
     path::{Path, PathBuf},
 };
 
 use anyhow::Result;
+use common::error::describe;
 use dcp::{Dir, Folder, folder::Record, storage::is_url};
 use hub::saved::step_of;
 use serde::Deserialize;
@@ -30,6 +32,8 @@ pub(super) struct Contents {
     /// Each checkpoint's batch, by step. In a bucket, this includes those that `--fresh` replaced.
     pub(super) batches: BTreeMap<u64, Batch>,
     pub(super) note: Option<Note>,
+    /// The error, if it counts as empty because its bucket has not answered.
+    pub(super) outage: Option<String>,
 }
 
 /// The batch of a checkpoint's step, as the ledger records it.
@@ -44,9 +48,14 @@ impl Contents {
     /// A folder that cannot be read counts as empty. The agent reports it, if the job needs it.
     pub(super) fn at(path: &Path) -> Self {
         let owned = path.to_owned();
-        let read = move || Self::read(&Folder::look(Dir::at(&owned).ok()?)).ok();
-        let read = if is_url(path) { impatience::promptly(read).flatten() } else { read() };
-        read.unwrap_or_else(|| Self { path: path.to_owned(), ..Self::default() })
+        let read = move || Self::read(&Folder::look(Dir::at(&owned)?));
+        let read = if is_url(path) { impatience::promptly(read) } else { Some(read()) };
+        let outage = match read {
+            Some(Ok(contents)) => return contents,
+            Some(Err(error)) if error.chain().any(is_timeout) => Some(describe(error)),
+            _ => None,
+        };
+        Self { path: path.to_owned(), outage, ..Self::default() }
     }
 
     pub(super) fn read(folder: &Folder) -> Result<Self> {
@@ -81,6 +90,7 @@ impl Contents {
             checkpoints,
             batches,
             note: Note::read(folder),
+            outage: None,
         })
     }
 
@@ -160,6 +170,10 @@ pub fn latest_aside(path: &Path) -> Option<u32> {
     let numbers = siblings
         .filter_map(|entry| entry.file_name().to_str()?.rsplit_once(".old-")?.1.parse().ok());
     numbers.filter(|number| aside(path, *number).exists()).max()
+}
+
+fn is_timeout(error: &(dyn Error + 'static)) -> bool {
+    error.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == io::ErrorKind::TimedOut)
 }
 
 fn file_name(path: &Path) -> Option<String> {

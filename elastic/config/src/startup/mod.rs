@@ -81,7 +81,7 @@ impl Start {
         Ok(Self::initial(config, &Folders { own, ..Folders::default() }))
     }
 
-    fn decide(config: &Config, is_fresh: bool, folders: &Folders) -> Self {
+    pub(crate) fn decide(config: &Config, is_fresh: bool, folders: &Folders) -> Self {
         if is_fresh {
             return Self::after_fresh(config, folders);
         }
@@ -316,6 +316,11 @@ impl Resolved {
 }
 
 impl Folders {
+    /// Why the job's bucket looked empty, if it has not answered.
+    pub(crate) fn outage(&self) -> Option<String> {
+        self.own.get()?.outage.clone()
+    }
+
     fn own(&self, config: &Config) -> &Contents {
         self.own.get_or_init(|| Contents::at(&config.checkpoint_folder()))
     }

@@ -1,6 +1,6 @@
 """needs.py SCRIPT REQUIREMENTS [ARGUMENT...]: prints what a script would lack on a new machine.
 
-`elastic init --spot` warns of it. This reads the source, so it misses paths that are computed.
+`elastic init --spot` refuses that. This reads the source, so it misses paths that are computed.
 """
 
 import ast
@@ -20,6 +20,8 @@ WHEEL = ("elastic-train", "torch", "numpy")
 IMPLIED = {("transformers", "Trainer"): "accelerate"}
 # A folder whose name starts like this is probably the output of an earlier run.
 OUTPUTS = ("out", "checkpoint", "log", "result", "run", "save")
+# Every machine has its own.
+SYSTEM = {("/", name) for name in ("bin", "dev", "etc", "proc", "sys")}
 
 
 def name_of(requirement: str) -> str:
@@ -43,10 +45,15 @@ def installed_by(requirements: list[str]) -> set[str]:
 
 def is_input(path: str) -> bool:
     parts = Path(path).parts
+    if parts[:2] in SYSTEM:
+        return False
     is_data = len(parts) > 2 * os.path.isabs(path) and not any(
         it.startswith(OUTPUTS) for it in parts
     )
-    return os.path.isfile(path) or (os.path.isdir(path) and is_data and parts[-1] != "..")
+    if not (os.path.isdir(path) and is_data and parts[-1] != ".."):
+        return os.path.isfile(path)
+    # An empty folder is an output, which the script may have created while it was planned.
+    return any(files for _, _, files in os.walk(path))
 
 
 def main(script: str, requirements: str, *arguments: str) -> None:

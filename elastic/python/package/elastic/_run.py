@@ -7,6 +7,8 @@ from collections.abc import Generator
 from contextlib import ExitStack, closing
 from functools import partial
 
+import torch
+
 from _elastic import files, launch, native
 
 from ._base import presence, rehearsal
@@ -36,6 +38,8 @@ def train(script: Script, keys: dict[str, str]) -> Generator[Turn, None, None]:
         check_replica(script)
     if run and not run.worker:
         check_is_only_call(sys._getframe())
+        if run.has_weights and run["elastic.device"] == "auto" and not torch.cuda.is_available():
+            native.check_no_gpu()
         warn_of_unknown_names()
         keys = {key: value for key, value in keys.items() if key not in run.overrides}
         steps = int(keys.get("training.steps") or run["training.steps"])

@@ -34,7 +34,18 @@ const MAX_WARNINGS: usize = 20;
 pub(super) fn run(args: &ChaosArgs) -> Result<Exit, ExitError> {
     let ChaosArgs { config, dump_folder, overrides, .. } = args.clone();
     let run = RunArgs { config, dump_folder, overrides, ..RunArgs::default() };
-    let context = config::Context { trains: true, is_trial: true, ..Default::default() };
+    let simulated = args
+        .simulation
+        .simulate
+        .then(|| args.simulation.gpu.unwrap_or(job::unstable::cost::GPUS[0]));
+    let context = config::Context {
+        // The trial is a new job in a folder of its own.
+        fresh: true,
+        trains: true,
+        is_trial: true,
+        hardware: config::Hardware::Planned(simulated),
+        ..Default::default()
+    };
     let loaded = config::Resolved::load_for(run.config.as_deref(), &run.keys(), context);
     let mut resolved = loaded.map_err(ExitError::usage)?;
     args.json.iter().chain(&args.report).try_for_each(|path| check_output(path))?;
@@ -45,7 +56,7 @@ pub(super) fn run(args: &ChaosArgs) -> Result<Exit, ExitError> {
         return simulate::run(args, &resolved);
     }
     resolved.notes.extend(super::worker::check_engine(&resolved.config)?);
-    resolved.notes.extend(resolved.config.resolve_device());
+    resolved.config.choose_device().map_err(ExitError::usage)?;
     resolved.notes.iter().for_each(|note| eprintln!("elastic: note: {note}"));
     let scenario = schedule::choose(args, &resolved.config)?;
     let bucket = schedule::bucket(args, &resolved.config, &scenario)?;

@@ -162,7 +162,7 @@ impl<'a> Doctor<'a> {
             config.elastic.device = Device::Cuda;
         }
         if config.uses_gpus() && !resolved.origins.contains_key("elastic.nproc_per_node") {
-            let gpus = machine::gpu_count() as u32;
+            let gpus = config::machine::equal_gpus();
             config.elastic.nproc_per_node = (gpus / standalone.unwrap_or(1)).max(1);
         }
         let token = args.cluster.token.clone().or_else(|| env::var("ELASTIC_TOKEN").ok());

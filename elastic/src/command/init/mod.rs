@@ -164,15 +164,15 @@ pub(super) fn run(folder: &Path, mut args: StarterArgs) -> Result<Exit, ExitErro
     let (mut files, commands) = match (&args.finetune, &args.trainer) {
         (Some(model), _) => (
             vec![("finetune.toml", finetune_file(model, data.as_deref()))],
-            "train on this machine's GPUs; if it has none, leave out the last flag:\n  \
-             elastic run --standalone 1 --nproc-per-node auto finetune.toml --elastic.device cuda\n\
+            "train on this machine's GPUs, or on its CPU if it has none:\n  \
+             elastic run finetune.toml\n\
              to estimate its time and cost on spot GPUs, with a machine's price for an hour:\n  \
              elastic plan finetune.toml --instance-type g6e.xlarge --nodes 1:2 --price DOLLARS",
         ),
         (_, Some(model)) => (
             vec![("train.py", args.script(model, data.as_deref(), folder))],
-            "train on this machine's GPUs; if it has none, leave out the last flag:\n  \
-             elastic run --standalone 1 --nproc-per-node auto train.py --elastic.device cuda\n\
+            "train on this machine's GPUs, or on its CPU if it has none:\n  \
+             elastic run train.py\n\
              it trains all weights; for LoRA, add `-- --lora_r 8`\n\
              to estimate its cost on spot GPUs, with a machine's price for an hour:\n  \
              elastic plan train.py --instance-type g6e.xlarge --price DOLLARS -- --precision bfloat16",

@@ -4,7 +4,10 @@ use std::{io::Write, path::Path};
 
 use anyhow::{Context as _, Result, bail};
 use common::error::describe;
-use config::{Config, Context, Field, Keys, Origin, Resolved, schema::Device, value::Value};
+use config::{
+    Config, Context, Field, Hardware, Keys, Origin, Resolved, schema::Device, value::Value,
+};
+use dcp::storage::is_url;
 use tempfile::NamedTempFile;
 
 use super::Options;
@@ -43,7 +46,7 @@ impl Input {
             }
             resolved.config.elastic.device = Device::Cuda;
         }
-        resolved.notes.extend(resolved.config.resolve_device());
+        resolved.config.resolve_device();
         resolved.notes.iter().for_each(|note| eprintln!("elastic: note: {note}"));
         let largest = options.max_nodes.unwrap_or(args.nodes);
         let ranks = largest.checked_mul(args.gpus_per_node).filter(|ranks| *ranks <= MAX_RANKS);
@@ -128,6 +131,7 @@ fn resolve(args: &mut PlanArgs, options: &Options) -> Result<(Resolved, String)>
         let context = Context {
             ranks: args.nodes.checked_mul(args.gpus_per_node),
             is_dry_run: true,
+            hardware: Hardware::Planned(options.cluster.chosen_gpu()),
             ..Context::default()
         };
         let file: Option<&Path> = starter.as_ref().map(NamedTempFile::path);
@@ -143,16 +147,21 @@ fn resolve(args: &mut PlanArgs, options: &Options) -> Result<(Resolved, String)>
         args.nodes = config.elastic.min_nodes;
         taken.push("elastic.min_nodes");
     }
-    let has_batch = config.micro_batches().is_some() && config.sft.examples_per_step.is_none();
-    let machine =
-        if has_batch || !options.keeps_batch { options.cluster.known_type() } else { None };
+    let machine = options.cluster.known_type();
+    let is_for_here =
+        options.cluster.chosen_gpu().is_none() && config.elastic.device != Device::Cpu;
     if omits_gpus && is_set("elastic.nproc_per_node") {
         if config.elastic.nproc_per_node != args.gpus_per_node || machine.is_some() {
             taken.push("elastic.nproc_per_node");
         }
         args.gpus_per_node = config.elastic.nproc_per_node;
     } else if omits_gpus && let Some(machine) = machine {
-        args.gpus_per_node = machine.gpus;
+        // The fleet of a job that does not take all GPUs keeps the number that it had.
+        let keeps = !config.elastic.use_all_gpus && is_url(&config.checkpoint_folder());
+        let kept = keeps.then(|| Some(resolved.start().own_job()?.elastic.nproc_per_node));
+        args.gpus_per_node = kept.flatten().unwrap_or(u32::MAX).min(machine.gpus);
+    } else if omits_gpus && is_for_here && config.elastic.use_all_gpus {
+        args.gpus_per_node = config::machine::equal_gpus().max(1);
     }
     // Reload: an imported batch may depend on the ranks. A script's does not, and loading runs it.
     let is_current = given == (args.nodes, args.gpus_per_node) || config.is_script();

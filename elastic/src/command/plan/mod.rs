@@ -75,9 +75,6 @@ struct Options {
     /// Whether `--nodes` and `--gpus-per-node` were left out.
     #[arg(skip)]
     omitted: [bool; 2],
-    /// A job whose batch or packing would change with its GPUs does not get those of the machine type.
-    #[arg(skip)]
-    keeps_batch: bool,
 }
 
 impl From<PlanArgs> for Plan {
@@ -139,14 +136,7 @@ pub(super) fn fleet(
         svg: false,
     };
     let omitted = [false, workers.is_none()];
-    let options = Options {
-        cluster,
-        prices,
-        max_nodes: Some(max),
-        omitted,
-        keeps_batch: true,
-        ..Options::default()
-    };
+    let options = Options { cluster, prices, max_nodes: Some(max), omitted, ..Options::default() };
     let input = Input::load(args, &options)?;
     let sizes = sizes::plan(&input, max, &options)?;
     Ok((input, sizes))
@@ -156,7 +146,8 @@ fn text(Plan { args, options }: Plan) -> Result<String> {
     options.check(&args)?;
     options.cluster.check()?.inspect(|warning| eprintln!("elastic: warning: {warning}"));
     let input = Input::load(args, &options)?;
-    input.data.warnings.iter().for_each(|warning| eprintln!("elastic: warning: {warning}"));
+    let warnings = input.data.refusals.iter().chain(&input.data.warnings);
+    warnings.for_each(|warning| eprintln!("elastic: warning: {warning}"));
     let Some(max) = options.max_nodes else { return one_size(&input, &options) };
     let sizes = sizes::plan(&input, max, &options)?;
     if options.json {

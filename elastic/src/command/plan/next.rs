@@ -44,6 +44,9 @@ pub(super) fn text(
     let has_own_max = options.omitted[0] && own_max != Config::default().elastic.max_nodes;
     let max = if has_own_max { own_max } else { max };
     let number = |value: Option<f64>| value.map(|it| it.to_string());
+    let is_default = options.omitted[1]
+        && keys.get("elastic.nproc_per_node").is_none()
+        && cluster.known_type().is_some();
     let flags = [
         ("job", Some(file.display().to_string())),
         ("instance-type", Some(machine.clone())),
@@ -52,7 +55,7 @@ pub(super) fn text(
         ("price", number(options.prices.price)),
         ("on-demand-price", number(options.prices.on_demand_price)),
         ("nodes", Some(format!("{min}:{max}"))),
-        ("nproc-per-node", Some(args.gpus_per_node.to_string())),
+        ("nproc-per-node", (!is_default).then(|| args.gpus_per_node.to_string())),
         ("checkpoint.folder", Some(folder.into())),
     ];
     let flags = flags.into_iter().filter_map(|(flag, value)| Some([format!("--{flag}"), value?]));

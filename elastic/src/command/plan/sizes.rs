@@ -46,6 +46,9 @@ struct Row {
     /// See [`Verdict::may_start`].
     #[serde(skip)]
     may_start: bool,
+    /// Whether the estimate is sure that the job does not fit.
+    #[serde(skip)]
+    must_fail: bool,
 }
 
 /// The field names are those of `elastic plan --json`.
@@ -73,6 +76,11 @@ impl Sizes {
         self.rows.iter().find(|row| row.fits != Some(false)).map(|row| row.nodes)
     }
 
+    /// Whether the job surely does not fit the smallest size.
+    pub(in crate::command) fn fails_at_first(&self) -> bool {
+        self.rows.first().is_some_and(|row| row.must_fail)
+    }
+
     /// The smallest size with the shortest step.
     pub(in crate::command) fn fastest(&self) -> Option<u32> {
         let steps = self.rows.iter().filter_map(|row| Some((row.step_seconds?, row.nodes)));
@@ -84,8 +92,9 @@ impl Sizes {
         self.rows.iter().any(|row| row.may_start)
     }
 
-    pub(in crate::command) fn fewest_node_hours(&self) -> Option<f64> {
-        self.rows.iter().filter_map(|row| row.node_hours).reduce(f64::min)
+    /// The node hours of each size that has an estimate.
+    pub(in crate::command) fn node_hours(&self) -> impl Iterator<Item = f64> {
+        self.rows.iter().filter_map(|row| row.node_hours)
     }
 }
 
@@ -126,7 +135,13 @@ pub(super) fn plan(input: &Input, max: u32, options: &Options) -> Result<Sizes> 
         let args = PlanArgs { nodes, ..args.clone() };
         let mesh =
             preflight::mesh(config, nodes.min(config.elastic.max_nodes) * args.gpus_per_node);
-        let refused = |why| Row { nodes, fits: Some(false), reason: Some(why), ..Row::default() };
+        let refused = |why| Row {
+            nodes,
+            fits: Some(false),
+            reason: Some(why),
+            must_fail: true,
+            ..Row::default()
+        };
         let prints_notes = false;
         let planned = match config.check_pipelines(nodes).and(mesh) {
             Ok(mesh) => options.cluster.plan(&args, config, mesh, lengths.clone(), prints_notes)?,
@@ -137,8 +152,14 @@ pub(super) fn plan(input: &Input, max: u32, options: &Options) -> Result<Sizes> 
         };
         let verdict = Verdict::of(config, &planned);
         if verdict.fits == Some(false) {
+            // With dropout, only batches of long examples lack memory.
+            let needs_full_batches = verdict.may_start && verdict.warning.is_some();
             remedy = verdict.warning;
-            rows.push(Row { may_start: verdict.may_start || may_shrink, ..refused(verdict.text) });
+            rows.push(Row {
+                may_start: verdict.may_start || may_shrink,
+                must_fail: !may_shrink && !needs_full_batches,
+                ..refused(verdict.text)
+            });
             continue;
         }
         let estimate = planned.step().map(|step| step.total());
@@ -173,6 +194,7 @@ pub(super) fn plan(input: &Input, max: u32, options: &Options) -> Result<Sizes> 
             bytes_between_zones_per_step: (planned.costs.machine.zones > 1).then_some(zone_bytes),
             cost: options.prices.cost(&args, &planned, &totals),
             may_start: true,
+            must_fail: false,
         });
         all_totals.push(totals);
     }

@@ -11,8 +11,8 @@ use super::dataset;
 use crate::{cli::RunArgs, command::ExitError, console, exit::Exit};
 
 pub(super) fn print(args: &RunArgs, count: usize) -> Result<Exit, ExitError> {
-    let context =
-        Context { fresh: args.fresh, trains: true, is_dry_run: true, ..Context::default() };
+    let (fresh, hardware) = (args.fresh, args.hardware());
+    let context = Context { fresh, trains: true, is_dry_run: true, hardware, ..Context::default() };
     let mut resolved = Resolved::load_for(args.config.as_deref(), &args.keys(), context)
         .map_err(ExitError::usage)?;
     resolved.notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));

@@ -20,7 +20,7 @@ use actors::agent::{
 use actors::unstable::Preparations;
 use anyhow::{Context, Result, anyhow, bail};
 use config::{
-    Config, Resolved, Scope, Start,
+    Config, Hardware, Resolved, Scope, Start,
     startup::{Note, aside, latest_aside},
 };
 use dcp::{
@@ -227,8 +227,10 @@ pub(super) fn as_applied(resolved: &Resolved, standalone: Option<u32>) -> Option
     if standalone.is_some() && has_finished(&folder(config).ok()?.history().ok()?) {
         return None;
     }
+    let mut resumed = resolved.clone();
+    resumed.fit_with(Hardware::Here { nodes: standalone.unwrap_or(1) }, &start);
     // Other settings mean another job, whose data is not worth preparing.
-    let changes = config.changes(&batch::with_derived_keys(start.resumed_job()?, resolved));
+    let changes = resumed.config.changes(&batch::with_derived_keys(start.resumed_job()?, resolved));
     // The schedule's length may follow from the epochs. The digest below covers the rest.
     let is_derived =
         |key: &str| key == "lr_scheduler.total_steps" || super::fitted::KEYS.contains(&key);
@@ -236,7 +238,6 @@ pub(super) fn as_applied(resolved: &Resolved, standalone: Option<u32>) -> Option
     if changes.any(|change| change.scope == Scope::Identity) {
         return None;
     }
-    let mut resumed = resolved.clone();
     dataset::prepare_for(&mut resumed, &start, standalone).ok()?;
     // A launcher must not fit the job to its weights again.
     resumed.is_fresh = standalone.is_none();

@@ -56,17 +56,9 @@ pub(super) fn command(args: &RunArgs, job: &Config) -> String {
         return join(&mut words.iter().map(String::as_str));
     }
     let config = args.config.as_ref().map(|path| path.display().to_string());
-    // Machines may differ in their GPUs, so each uses all, unless the user has limited this one.
-    let limit = args
-        .nproc_per_node
-        .filter(|&workers| job.uses_gpus() && (workers as usize) < crate::machine::gpu_count());
-    let mut keys = shared(&RunArgs { nproc_per_node: limit, ..args.clone() });
-    if job.uses_gpus()
-        && !keys.iter().any(|key| key.contains("nproc_per_node"))
-        && job.elastic.nproc_per_node == args.nproc_per_node.unwrap_or(1)
-    {
-        keys.extend(["--nproc-per-node".into(), "gpu".into()]);
-    }
+    // On the CPU, the number of workers is each machine's own choice.
+    let nproc_per_node = args.nproc_per_node.filter(|_| job.uses_gpus());
+    let keys = shared(&RunArgs { nproc_per_node, ..args.clone() });
     let words = ["elastic", "run"].into_iter();
     join(&mut words.chain(config.as_deref()).chain(keys.iter().map(String::as_str)))
 }

@@ -78,6 +78,7 @@ fn prepare_start(args: &RunArgs, resolved: &Resolved, options: &Options) -> Resu
     let config = &resolved.config;
     if options.founds && role().group().is_none() {
         super::disk::check(resolved)?;
+        watch::check_trackers(resolved)?;
     }
     if args.fresh {
         fresh::prepare_node(config, options)?;

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use common::{console, print::quoted};
-use config::Config;
+use config::{Config, Field};
 use job::{mesh::Mesh, model::PRETRAINED, unstable::JobState};
 
 use super::restart::Restart;
@@ -22,7 +22,7 @@ pub(super) fn summary(node: &Restart, state: &JobState) -> String {
         ("data", (!job.is_script()).then(|| node.data.clone())),
         ("batch", Some(batch(node, job, state))),
         ("steps", Some(grouped(state.spec.total_steps.0))),
-        ("devices", Some(devices(mine, state))),
+        ("devices", Some(devices(mine, job, state))),
         ("watch", Some(format!("elastic status --dump-folder {}", quoted(&mine.job.dump_folder)))),
     ];
     let rows = rows.into_iter().filter_map(|(name, text)| Some(format!("  {name:<8} {}", text?)));
@@ -82,11 +82,16 @@ fn batch(node: &Restart, job: &Config, state: &JobState) -> String {
     format!("{}, {}", size(micro_batches), console::with_flags(&origin))
 }
 
-fn devices(mine: &Config, state: &JobState) -> String {
+fn devices(mine: &Config, job: &Config, state: &JobState) -> String {
     let unit = if mine.uses_gpus() { "GPU" } else { "CPU worker" };
     let workers = counted(mine.elastic.nproc_per_node as usize, unit);
     let least = counted(state.spec.min_nodes as usize, "node");
-    let backend = if mine.uses_gpus() { ", backend nccl" } else { "" };
+    let has_precision = !job.is_script() || job.is_trainer_script();
+    let backend = match (mine.uses_gpus(), has_precision) {
+        (true, true) => format!(", {}, backend nccl", job.precision().text()),
+        (true, false) => ", backend nccl".into(),
+        (false, _) => String::new(),
+    };
     match role().group() {
         Some(group) => {
             let nodes = counted(group.nodes as usize, "node");

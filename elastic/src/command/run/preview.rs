@@ -38,8 +38,10 @@ const SAMPLED_BYTES: u64 = 4 << 30;
 #[derive(Default)]
 pub(in crate::command) struct Preview {
     pub(in crate::command) unchecked: Vec<String>,
-    /// What would go wrong on the nodes, by the data and the job in buckets.
+    /// Why the nodes would train nothing, by the job in its bucket.
     pub(in crate::command) warnings: Vec<String>,
+    /// Why they would refuse the job, by that and the data in buckets.
+    pub(in crate::command) refusals: Vec<String>,
     /// How far a job that continues with other settings has read its data.
     pub(in crate::command) position: Option<Position>,
     /// Only the headers can still be read.
@@ -58,6 +60,7 @@ pub(in crate::command) struct Preview {
 enum Verdict {
     Note(String),
     Warning(String),
+    Refusal(String),
 }
 
 impl Preview {
@@ -89,6 +92,7 @@ pub(in crate::command) fn preview(
                 match verdict {
                     Verdict::Note(note) => console::err(&format!("elastic: note: {note}")),
                     Verdict::Warning(warning) => preview.warnings.push(warning),
+                    Verdict::Refusal(why) => preview.refusals.push(why),
                 }
                 preview.stored =
                     job.checkpoint.and_then(|_| serde_json::from_str(&job.config).ok());
@@ -201,7 +205,7 @@ fn read_remote(resolved: &mut Resolved, standalone: Option<u32>) -> Preview {
         Some(Err(why)) => unread(why),
         Some(Ok((_, Err(ExitError { exit: Exit::Failed, error })))) => unread(describe(error)),
         Some(Ok((corpus, Err(ExitError { error, .. })))) => {
-            Preview { corpus, warnings: vec![refusal(&describe(error))], ..Preview::default() }
+            Preview { corpus, refusals: vec![refusal(&describe(error))], ..Preview::default() }
         }
         Some(Ok((corpus, Ok(prepared)))) => {
             *resolved = prepared;
@@ -258,7 +262,7 @@ fn check_job(job: &Previous, resolved: Resolved, data: String, is_exact: bool) -
         // A hold is no refusal here: a fleet lifts it when it starts.
         _ => match node.revision(job).map_err(describe) {
             Err(why) => {
-                Verdict::Warning(refusal(&format!("cannot resume the job in {root}: {why}")))
+                Verdict::Refusal(refusal(&format!("cannot resume the job in {root}: {why}")))
             }
             Ok(_) => Verdict::Note(format!(
                 "the job in {root} is at step {}, so {:.0}% of these steps and costs remain",

@@ -205,14 +205,13 @@ impl Printer {
 
     /// This node has started a job, or joined one.
     fn on_entry(&mut self, state: &JobState) {
+        // The agent reports outages from now on, and training goes on through them.
+        dcp::storage::report_waits(None);
         let restart = &self.restart;
         if std::mem::take(&mut self.opens) {
             let here =
                 if role().prints_notes() { format!(", node {}", self.node) } else { String::new() };
             say(&format!("job {}{here}\n{}", short(state), opening::summary(restart, state)));
-            if let Some(why) = &restart.resolved.unused_gpus {
-                self.watch.on_incident("gpus_unused", why.clone(), state);
-            }
         }
         // The summary has said it.
         self.noted.extend(batch_note(state, restart));

@@ -235,10 +235,6 @@ impl EntryPolicy for Restart {
         job.and_then(|job| validation::work(&self.resolved.config.adopt(&job))).unwrap_or(0.0)
     }
 
-    fn unused_gpus(&self) -> Option<String> {
-        self.resolved.unused_gpus.clone()
-    }
-
     fn check_entry(&self) -> Result<(), String> {
         dataset::other_commit(&self.resolved).map_or(Ok(()), Err)
     }

@@ -51,13 +51,16 @@ pub(super) fn load(args: &RunArgs) -> Result<Resolved, Status> {
         Some(config) => machine_error(args, config, usage_error(error)),
         None => usage_error(error).into(),
     })?;
+    if let Some(why) = &resolved.outage {
+        let advice = "check the endpoint and the credentials, or try again";
+        return Err(fail(Exit::Left, &format!("{why}; {advice}")).into());
+    }
     resolved.notes.extend(worker::check_engine(&resolved.config).map_err(usage_error)?);
     if let Some(group) = role().group() {
         resolved.config.elastic.device = if group.uses_gpus { Device::Cuda } else { Device::Cpu };
-        resolved.unused_gpus.clone_from(&group.unused_gpus);
     } else {
-        resolved.unused_gpus = resolved.config.resolve_device();
-        resolved.notes.extend(resolved.unused_gpus.clone());
+        let chosen = resolved.config.choose_device();
+        chosen.map_err(|error| machine_error(args, &resolved.config, usage_error(error)))?;
         resolved.notes.extend(resolved.config.cpu_precision_note());
         if resolved.config.training.enable_cpu_offload && !resolved.config.uses_gpus() {
             resolved.notes.push("training.enable_cpu_offload has no effect on the CPU".into());

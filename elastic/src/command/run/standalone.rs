@@ -28,6 +28,7 @@ pub(super) fn run(args: &RunArgs, resolved: &Resolved, nodes: u32) -> Result<Exi
     config.check_start(nodes, nodes).map_err(usage_error)?;
     dataset::check(config).map_err(|refusal| unfit::cannot_train(args, config, &first, refusal))?;
     super::disk::check(resolved).map_err(usage_error)?;
+    watch::check_trackers(resolved).map_err(usage_error)?;
     let resolved = &fitted::with_weights(resolved).map_err(usage_error)?;
     let config = &resolved.config;
 
@@ -44,7 +45,6 @@ pub(super) fn run(args: &RunArgs, resolved: &Resolved, nodes: u32) -> Result<Exi
         folder,
         token: token(args, folder).map_err(failed)?,
         gpus,
-        unused_gpus: resolved.unused_gpus.clone(),
         resume_command: join_line::resuming(),
         stderr: config
             .is_script()

@@ -16,7 +16,8 @@ pub(super) const SOCKETS: usize = 1;
 /// and continues without one node. `keys` are further `key=value` words.
 pub(super) fn setup(nccl: &Nccl, nodes: u32, gpus_per_host: usize, keys: &str) -> Setup {
     const KEYS: &str = "elastic.device=cuda parallelism.sharding=FULL_SHARD model.dim=64 \
-        model.n_layers=1 model.n_heads=2 model.n_kv_heads=2 model.hidden_dim=64";
+        model.n_layers=1 model.n_heads=2 model.n_kv_heads=2 model.hidden_dim=64 \
+        training.mixed_precision_param=float32";
     let is_unset = |key: &&str| !keys.contains(key.split_inclusive('=').next().expect("a key"));
     let keys = KEYS.split_whitespace().filter(is_unset).chain(keys.split_whitespace());
     let mut environment = nccl.environment(gpus_per_host);

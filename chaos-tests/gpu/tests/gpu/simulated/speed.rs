@@ -96,6 +96,7 @@ fn a_job_in_float32_says_once_what_that_costs() {
     let counters = TempDir::new().expect("a temporary folder");
     let mut setup = job("gpu-float32", 2, 1, counters.path());
     setup.arguments.retain(|argument| !argument.contains("mixed_precision_param"));
+    setup.arguments.push("--training.mixed_precision_param=float32".into());
     let mut run = Run::start(setup);
     run.finish(LIMIT);
     let log = read(&run, "run.log");
@@ -103,34 +104,19 @@ fn a_job_in_float32_says_once_what_that_costs() {
 }
 
 #[test]
-fn init_and_the_examples_compute_in_bfloat16_on_gpus() {
+fn the_example_scripts_compute_in_bfloat16_on_gpus() {
     let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
     let mut checked = 0;
-    for folder in ["examples", "examples/python", "elastic/src/command/init", "docs"] {
-        for entry in fs::read_dir(root.join(folder)).expect("a folder") {
-            let path = entry.expect("a file").path();
-            let Ok(text) = fs::read_to_string(&path) else { continue };
-            let names_gpus = |text: &&str| {
-                ["cuda", "gpus-per-node", "elastic.device()"].iter().any(|word| text.contains(word))
-            };
-            let examples = match path.extension().and_then(|name| name.to_str()) {
-                // A script has the dtype of the commands that run it.
-                Some("md") => (text.split("```").skip(1).step_by(2))
-                    .filter(|block| names_gpus(block) && !block.contains(".py"))
-                    .collect(),
-                _ if folder == "docs" => Vec::new(),
-                Some("py" | "yaml") => vec![&text[..]],
-                Some("toml") if folder.ends_with("init") => vec![&text[..]],
-                _ => Vec::from_iter(Some(&text[..]).filter(names_gpus)),
-            };
-            for example in examples {
-                let is_16_bit = example.contains("bfloat16") || example.contains("bf16");
-                assert!(is_16_bit, "{}:\n{example}", path.display());
-                checked += 1;
-            }
+    for folder in ["examples/python", "elastic/src/command/init"] {
+        let paths =
+            fs::read_dir(root.join(folder)).expect("a folder").flatten().map(|it| it.path());
+        for path in paths.filter(|path| path.extension() == Some("py".as_ref())) {
+            let text = fs::read_to_string(&path).expect("a script");
+            assert!(text.contains("bfloat16") || text.contains("bf16"), "{}", path.display());
+            checked += 1;
         }
     }
-    assert!(checked >= 12, "{checked}");
+    assert!(checked >= 8, "{checked}");
 }
 
 #[test]
@@ -142,7 +128,7 @@ fn the_plan_says_what_float32_costs_on_gpus() {
         assert!(output.status.success(), "{output:?}");
         String::from_utf8_lossy(&output.stderr).matches("in float32, at an estimated").count()
     };
-    assert_eq!(notes("--elastic.device=cuda"), 1);
-    assert_eq!(notes("--elastic.device=cuda --training.mixed_precision_param=bfloat16"), 0);
+    assert_eq!(notes("--elastic.device=cuda --training.mixed_precision_param=float32"), 1);
+    assert_eq!(notes("--elastic.device=cuda"), 0);
     assert_eq!(notes("--elastic.device=cpu"), 0);
 }

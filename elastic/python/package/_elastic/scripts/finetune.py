@@ -1,6 +1,6 @@
 """Trains a causal language model with transformers' Trainer, through node failures.
 
-    elastic run --standalone 1 train.py [-- --epochs 1 --lora_r 8 --quantize nf4]
+    elastic run train.py [-- --epochs 1 --lora_r 8 --quantize nf4]
 
 It needs transformers and accelerate, peft for LoRA, and bitsandbytes for QLoRA. `elastic finetune`
 runs this script for the models that the built-in engine lacks.

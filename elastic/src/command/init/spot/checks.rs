@@ -9,40 +9,22 @@ use serde::Deserialize;
 use super::{Job, SpotArgs};
 use crate::command::{
     init::REQUIREMENTS,
-    plan::{InstanceType, Sizes},
+    plan::{Input, Sizes},
     preflight,
 };
 
-/// `planned` is the fully loaded job.
-pub(super) fn warnings(
+/// Why the nodes would not train.
+pub(super) fn failures(
     args: &SpotArgs,
     job: &Job,
     needs: Needs,
-    planned: &Config,
+    planned: &Input,
     sizes: &Sizes,
 ) -> Vec<String> {
-    let mut all =
-        [access(args, job), packages_and_files(job, needs), gpus(args, job, planned)].concat();
-    let min_nodes = planned.elastic.min_nodes;
-    match sizes.fewest_nodes() {
-        None if sizes.lacks_gpu_memory && planned.lora.dropout > 0.0 => all.push(
-            "full batches do not fit with LoRA's dropout: set lora.dropout = 0, or \
-             activation_checkpoint.mode = \"auto\""
-                .into(),
-        ),
-        None => all.push("by the estimates above, the job fits no size: choose a larger machine".into()),
-        Some(fewest) if fewest > min_nodes => all.push(format!(
-            "the fleet starts at elastic.min_nodes = {min_nodes}, where the job does not fit: raise \
-             it to {fewest}"
-        )),
-        Some(_) => {}
-    }
-    if let Some(fastest) = sizes.fastest().filter(|nodes| *nodes < planned.elastic.max_nodes) {
-        all.push(format!(
-            "the fleet grows to {} nodes, but is no faster than with {fastest}: lower its size",
-            planned.elastic.max_nodes
-        ));
-    }
+    let lacking = packages_and_files(args, job, needs);
+    let mut all = [planned.data.refusals.clone(), secrets(args, job), lacking].concat();
+    let keys = &planned.config.elastic;
+    all.extend(unfit_size(&planned.config, sizes).filter(|_| sizes.fails_at_first()));
     if let Some(model) = job.config.model.pretrained.as_deref().map(Path::new)
         && model.is_dir()
         && job.config.checkpoint.initial_load_path.is_none()
@@ -50,7 +32,40 @@ pub(super) fn warnings(
     {
         all.push(format!("{} has no weights: give the model's name on the hub", model.display()));
     }
-    if let Some((cap, hours)) = args.max_node_hours.zip(sizes.fewest_node_hours())
+    if let Some(gpus) = args.machine().map(|it| it.gpus).filter(|it| *it < keys.nproc_per_node)
+        && job.config.elastic.device != Device::Cpu
+    {
+        all.push(format!(
+            "{} has {}, but elastic.nproc_per_node = {}: add --nproc-per-node {gpus}",
+            args.instance_type.as_deref().unwrap_or_default(),
+            counted(gpus as usize, "GPU"),
+            keys.nproc_per_node
+        ));
+    }
+    all
+}
+
+/// What may fail, or costs too much. `planned` is the fully loaded job.
+pub(super) fn warnings(args: &SpotArgs, job: &Job, planned: &Config, sizes: &Sizes) -> Vec<String> {
+    let mut all = gpus(args, job, planned);
+    all.extend(unfit_size(planned, sizes));
+    let is_unknown = |name: &String| hub::needs_token(name).is_none();
+    if lacks_token(args)
+        && hub::has_token()
+        && (job.config.is_script() || job.on_hub.iter().any(is_unknown))
+    {
+        all.push(format!(
+            "the nodes do not get this machine's token for the hub. For a gated or private model \
+             or dataset, {TOKEN_ADVICE}"
+        ));
+    }
+    if let Some(fastest) = sizes.fastest().filter(|nodes| *nodes < planned.elastic.max_nodes) {
+        all.push(format!(
+            "the fleet grows to {} nodes, but is no faster than with {fastest}: lower its size",
+            planned.elastic.max_nodes
+        ));
+    }
+    if let Some((cap, hours)) = args.max_node_hours.zip(sizes.node_hours().reduce(f64::min))
         && cap < hours
     {
         all.push(format!("--max-node-hours is {cap}, but the job needs about {hours:.1}"));
@@ -61,25 +76,51 @@ pub(super) fn warnings(
     all
 }
 
-/// The secrets that the nodes would lack.
-fn access(args: &SpotArgs, job: &Job) -> Vec<String> {
-    let lacks = |name: &str| !args.secret.iter().any(|secret| secret == name);
-    let mut all = Vec::new();
-    if lacks("HF_TOKEN") && lacks("HUGGING_FACE_HUB_TOKEN") {
-        let advice = "export HF_TOKEN, and add --secret HF_TOKEN";
-        let answers = Vec::from_iter(job.on_hub.iter().map(|name| (name, hub::needs_token(name))));
-        let is_unknown = job.config.is_script() || answers.iter().any(|(_, it)| it.is_none());
-        if let Some((name, _)) = answers.iter().find(|(_, it)| *it == Some(true)) {
-            all.push(format!("{name} is gated or private, and the nodes get no token: {advice}"));
-        } else if is_unknown && hub::has_token() {
-            all.push(format!(
-                "the nodes do not get this machine's token for the hub. For a gated or private \
-                 model or dataset, {advice}"
-            ));
+/// What to change if the job does not fit the size at which the fleet starts.
+fn unfit_size(planned: &Config, sizes: &Sizes) -> Option<String> {
+    let min_nodes = planned.elastic.min_nodes;
+    match sizes.fewest_nodes() {
+        None if sizes.lacks_gpu_memory && planned.lora.dropout > 0.0 => Some(
+            "full batches do not fit with LoRA's dropout: set lora.dropout = 0, or \
+             activation_checkpoint.mode = \"auto\""
+                .into(),
+        ),
+        None => {
+            Some("by the estimates above, the job fits no size: choose a larger machine".into())
         }
+        Some(fewest) => (fewest > min_nodes).then(|| {
+            format!(
+                "the fleet starts at elastic.min_nodes = {min_nodes}, where the job does not fit: \
+                 raise it to {fewest}"
+            )
+        }),
     }
-    if job.config.metrics.enable_wandb && lacks("WANDB_API_KEY") {
+}
+
+const TOKEN_ADVICE: &str = "export HF_TOKEN, and add --secret HF_TOKEN";
+
+fn passes_any(args: &SpotArgs, variables: &[&str]) -> bool {
+    args.secret.iter().any(|secret| variables.contains(&secret.as_str()))
+}
+
+fn lacks_token(args: &SpotArgs) -> bool {
+    !passes_any(args, &["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"])
+}
+
+/// The secrets that the nodes would lack.
+fn secrets(args: &SpotArgs, job: &Job) -> Vec<String> {
+    let mut all = Vec::new();
+    if lacks_token(args)
+        && let Some(name) = job.on_hub.iter().find(|name| hub::needs_token(name) == Some(true))
+    {
+        all.push(format!("{name} is gated or private, and the nodes get no token: {TOKEN_ADVICE}"));
+    }
+    let metrics = &job.config.metrics;
+    if metrics.enable_wandb && !passes_any(args, &["WANDB_API_KEY", "WANDB_MODE"]) {
         all.push("metrics.enable_wandb needs a key: add --secret WANDB_API_KEY".into());
+    }
+    if metrics.enable_mlflow && !passes_any(args, &["MLFLOW_TRACKING_URI"]) {
+        all.push("metrics.enable_mlflow needs a server: add --secret MLFLOW_TRACKING_URI".into());
     }
     all
 }
@@ -95,34 +136,45 @@ pub(super) struct Needs {
     paths: BTreeMap<String, String>,
 }
 
-fn packages_and_files(job: &Job, Needs { mut packages, paths, .. }: Needs) -> Vec<String> {
+fn packages_and_files(
+    args: &SpotArgs,
+    job: &Job,
+    Needs { mut packages, paths, .. }: Needs,
+) -> Vec<String> {
     let file = job.requirements.as_ref().map_or(REQUIREMENTS, |[here, _]| here);
-    let requirements = std::fs::read_to_string(file).unwrap_or_default();
+    let requirements = std::fs::read_to_string(file).unwrap_or_default().to_lowercase();
+    let is_below = |name: &str, parent: &String| {
+        Path::new(".").join(name).starts_with(Path::new(".").join(parent))
+    };
+    let is_needed = |name: &str| !args.without.iter().any(|other| is_below(name, other));
     let is_copied =
-        |path: &str| job.files.iter().any(|it| Path::new(".").join(path).starts_with(it));
+        |path: &str| !path.starts_with("..") && job.files.iter().any(|other| is_below(path, other));
     let mut all = Vec::new();
-    let metrics = &job.config.metrics;
-    if metrics.enable_wandb
+    packages.retain(|package| is_needed(package));
+    if job.config.metrics.enable_wandb
         && !requirements.contains("wandb")
+        && is_needed("wandb")
         && !packages.contains(&"wandb".into())
     {
         packages.push("wandb".into());
     }
-    if !packages.is_empty() {
-        all.push(format!("the nodes would lack {}: add that to {file}", packages.join(", ")));
+    if let Some(first) = packages.first() {
+        all.push(format!(
+            "the nodes would lack {}: add that to {file}. For one that is optional, add a flag \
+             such as --without {first}",
+            packages.join(", ")
+        ));
     }
-    for (path, script) in paths {
-        if path.starts_with('/') || path.starts_with("..") {
-            all.push(format!(
-                "{script} names {path}, which the nodes lack. If it reads that, it needs a \
-                 relative path, and you must --include it from a folder that contains both"
-            ));
-        } else if !is_copied(&path) {
-            all.push(format!(
-                "{script} names {path}, which the nodes lack. If it reads that, add --include {}",
-                quoted(&path)
-            ));
-        }
+    for (path, script) in paths.iter().filter(|(path, _)| is_needed(path) && !is_copied(path)) {
+        let word = quoted(path);
+        let remedy = match path.starts_with('/') || path.starts_with("..") {
+            true => "it needs a relative path, and you must --include it from a folder that contains both".into(),
+            false => format!("add --include {word}"),
+        };
+        all.push(format!(
+            "{script} names {path}, which the nodes lack. If it reads that, {remedy}. Otherwise, \
+             add --without {word}"
+        ));
     }
     all
 }
@@ -136,13 +188,13 @@ pub(super) fn needs(job: &Job) -> Option<Needs> {
     serde_json::from_slice(&command.stderr(Stdio::inherit()).output().ok()?.stdout).ok()
 }
 
-/// The GPUs that are missing, or rented in vain.
+/// The GPUs that are planned wrongly, or rented in vain.
 fn gpus(args: &SpotArgs, job: &Job, planned: &Config) -> Vec<String> {
     let name = args.instance_type.as_deref().unwrap_or_default();
     let keys = &planned.elastic;
     let workers = keys.nproc_per_node;
     let mut all = Vec::new();
-    let machine = InstanceType::named(name);
+    let machine = args.machine();
     if let Some((given, real)) = args.gpu.zip(machine).map(|(gpu, it)| (gpu.name, it.gpu.name))
         && given != real
     {
@@ -150,15 +202,11 @@ fn gpus(args: &SpotArgs, job: &Job, planned: &Config) -> Vec<String> {
     }
     match machine.map(|it| it.gpus) {
         _ if job.config.elastic.device == Device::Cpu => {}
-        Some(gpus) if gpus < workers => all.push(format!(
-            "{name} has {}, but elastic.nproc_per_node = {workers}: add --nproc-per-node {gpus}",
-            counted(gpus as usize, "GPU")
-        )),
         Some(gpus) if gpus > workers => all.push(format!(
             "each node uses {workers} of its {gpus} GPUs: add --nproc-per-node {gpus}"
         )),
         None if workers == 1 => {
-            all.push("each node uses one GPU: --nproc-per-node sets more".into())
+            all.push("the plan is for one GPU on each node: --nproc-per-node sets more".into())
         }
         _ => {}
     }

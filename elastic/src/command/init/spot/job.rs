@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use config::{Config, Keys, Resolved};
 
 use super::{Launcher, SpotArgs};
-use crate::command::{init::REQUIREMENTS, run::dataset};
+use crate::command::{init::REQUIREMENTS, plan::InstanceType, run::dataset};
 
 #[derive(Default)]
 pub(super) struct Job {
@@ -38,6 +38,8 @@ pub(super) struct Job {
     pub(super) kernels: &'static str,
     /// The versions that nodes install, as constraints for pip.
     pub(super) pins: String,
+    /// An AWS fleet ends after so many.
+    pub(super) max_node_hours: f64,
 }
 
 impl Job {
@@ -87,9 +89,10 @@ impl Job {
     }
 
     /// Takes over what only the fully loaded job tells.
-    pub(super) fn follow_plan(&mut self, planned: &Config) {
+    pub(super) fn follow_plan(&mut self, planned: &Config, machine: Option<InstanceType>) {
         let workers = planned.elastic.nproc_per_node;
-        if workers != self.config.elastic.nproc_per_node {
+        let leaves_gpus = planned.uses_gpus() && machine.is_some_and(|it| it.gpus > workers);
+        if workers != self.config.elastic.nproc_per_node || leaves_gpus {
             self.set("elastic.nproc_per_node", &workers.to_string());
         }
         // Only the first node of a fleet has the weights, so the others could not derive these.

@@ -1,6 +1,7 @@
 //! `elastic init --spot`: writes the files with which CloudFormation or SkyPilot runs a job on spot
 //! machines. Nothing here rents a machine.
 
+mod cap;
 mod checks;
 mod job;
 mod kernels;
@@ -10,7 +11,7 @@ mod render;
 use std::path::{Path, PathBuf};
 
 use ::job::unstable::cost::GpuModel;
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Args, ValueEnum, value_parser};
 use common::print::quoted;
 use config::schema::{ComputePrecision, Device};
@@ -55,8 +56,7 @@ pub(in crate::command) struct SpotArgs {
     /// The fleet's size (elastic.min_nodes and elastic.max_nodes).
     #[arg(long, value_name = "MIN:MAX", value_parser = crate::cli::nodes, alias = "nnodes")]
     nodes: Option<(u32, u32)>,
-    /// The GPUs to use on each node (elastic.nproc_per_node). By default all, unless that would
-    /// change the job's batch.
+    /// The GPUs to use on each node (elastic.nproc_per_node). By default all.
     #[arg(long, value_name = "K", value_parser = value_parser!(u32).range(1..=1024))]
     #[arg(aliases = ["nproc_per_node", "gpus-per-node"])]
     nproc_per_node: Option<u32>,
@@ -78,10 +78,14 @@ pub(in crate::command) struct SpotArgs {
     /// Another file or folder that nodes need, or a bucket URL that they may read. Repeatable.
     #[arg(long, value_name = "PATH")]
     include: Vec<String>,
+    /// A path or package that the script names, but that nodes can do without. Repeatable.
+    #[arg(long, value_name = "NAME")]
+    without: Vec<String>,
     /// An environment variable to pass to the nodes, such as HF_TOKEN. Repeatable.
     #[arg(long, value_name = "NAME", value_parser = variable_name)]
     secret: Vec<String>,
-    /// End the fleet after this many node hours (aws only).
+    /// Save the job and end the fleet after this many node hours. By default, about three times the
+    /// estimate (aws only).
     #[arg(long, value_name = "HOURS", value_parser = crate::cli::quantity)]
     max_node_hours: Option<f64>,
     /// End the fleet if nodes run this long without a new step. By default 120 (aws only).
@@ -115,9 +119,12 @@ impl SpotArgs {
         crate::cli::RunArgs { nodes, nproc_per_node, overrides, ..Default::default() }.keys()
     }
 
+    fn machine(&self) -> Option<InstanceType> {
+        self.instance_type.as_deref().and_then(InstanceType::named)
+    }
+
     fn known_gpu(&self) -> Option<GpuModel> {
-        let known = self.instance_type.as_deref().and_then(InstanceType::named);
-        known.map(|machine| machine.gpu).or(self.gpu)
+        self.machine().map(|machine| machine.gpu).or(self.gpu)
     }
 
     fn hardware(&self) -> (ClusterArgs, PriceArgs) {
@@ -131,18 +138,30 @@ impl SpotArgs {
 }
 
 pub(super) fn run(folder: &Path, args: &SpotArgs) -> Result<Exit, ExitError> {
-    let limits = limits(args)?;
+    check_limits(args)?;
     let mut job = Job::load(args)?;
     // A mistake in the flags must not wait for the plan, which may download and tokenize.
     render::files(args, &job)?;
     let mut warnings = Vec::from_iter(args.hardware().0.check()?);
     let (planned, sizes) = estimate(args, &job)?;
-    job.follow_plan(&planned.config);
+    job.follow_plan(&planned.config, args.machine());
     warnings.extend(planned.data.warnings.clone());
     warnings.extend(job.choose_kernels(&planned, args));
     let needs = checks::needs(&job).unwrap_or_default();
     warnings.extend(job.choose_pins(&planned, args, &needs.imports, folder));
-    warnings.extend(checks::warnings(args, &job, needs, &planned.config, &sizes));
+    let failures = checks::failures(args, &job, needs, &planned, &sizes);
+    if !failures.is_empty() {
+        print(&sizes.text());
+        let failures = failures.join("\n  - ");
+        return Err(
+            anyhow!("this fleet would fail, so nothing was written:\n  - {failures}").into()
+        );
+    }
+    warnings.extend(checks::warnings(args, &job, &planned.config, &sizes));
+    job.max_node_hours =
+        args.max_node_hours.unwrap_or_else(|| cap::node_hours(&job, &planned, &sizes));
+    let script = |name| quoted(&folder.join(name).to_string_lossy());
+    let limits = limits(args, job.max_node_hours, &script("up.sh"));
     let names = super::write(folder, &render::files(args, &job)?)?;
     print(&format!(
         "{}\nwrote {names} to {}\nnodes get the wheel and: {}\n{limits}\n",
@@ -153,14 +172,13 @@ pub(super) fn run(folder: &Path, args: &SpotArgs) -> Result<Exit, ExitError> {
     if !warnings.is_empty() {
         eprintln!("elastic: warning: before you rent machines:\n  - {}", warnings.join("\n  - "));
     }
-    let script = |name| quoted(&folder.join(name).to_string_lossy());
     print(&format!(
         "to rent the machines and train:\n  bash {}\n\
          to remove the fleet, but not the bucket:\n  bash {}\n\
          to get the result, on any machine:\n  {}\n",
         script("up.sh"),
         script("down.sh"),
-        result_command(args, &job)?,
+        result_command(args, &job, planned.config.precision())?,
     ));
     Ok(Exit::Finished)
 }
@@ -179,8 +197,8 @@ fn estimate(args: &SpotArgs, job: &Job) -> Result<(Input, Sizes)> {
         );
         Ok((planned, sizes))
     };
-    let machine = args.instance_type.as_deref().and_then(InstanceType::named);
-    if keys.device == Device::Cpu || machine.is_none_or(|it| it.gpus <= keys.nproc_per_node) {
+    if keys.device == Device::Cpu || args.machine().is_none_or(|it| it.gpus <= keys.nproc_per_node)
+    {
         return plan(Some(keys.nproc_per_node));
     }
     // NCCL's buffers or a pipeline's batch may rule out all GPUs, but not the job's own number.
@@ -190,7 +208,7 @@ fn estimate(args: &SpotArgs, job: &Job) -> Result<(Input, Sizes)> {
     })
 }
 
-fn result_command(args: &SpotArgs, job: &Job) -> Result<String> {
+fn result_command(args: &SpotArgs, job: &Job, precision: ComputePrecision) -> Result<String> {
     let checkpoints = job.config.checkpoint.folder.trim_end_matches('/');
     let is_aws = job.cloud == "aws";
     if job.config.is_script() || job.config.is_foreign() {
@@ -204,30 +222,34 @@ fn result_command(args: &SpotArgs, job: &Job) -> Result<String> {
     }
     let region = render::region_of(args.zone.as_deref().unwrap_or_default(), job.cloud)?;
     let region = if is_aws { format!("AWS_REGION={region} ") } else { String::new() };
-    let is_bfloat16 = job.config.training.mixed_precision_param == ComputePrecision::Bfloat16;
-    let dtype = if is_bfloat16 { " --export-dtype bfloat16" } else { "" };
+    let dtype =
+        if precision == ComputePrecision::Bfloat16 { " --export-dtype bfloat16" } else { "" };
     Ok(format!("{region}elastic ckpt to-hf {} hf-model{dtype}", quoted(checkpoints)))
 }
 
-/// Says what bounds the fleet's cost.
-fn limits(args: &SpotArgs) -> Result<String> {
+fn check_limits(args: &SpotArgs) -> Result<()> {
+    let has_limit =
+        args.max_node_hours.is_some() || args.max_stall_minutes.is_some() || args.email.is_some();
+    ensure!(
+        args.spot == Some(Launcher::Aws) || !has_limit,
+        "--max-node-hours, --max-stall-minutes and --email need --spot aws"
+    );
+    Ok(())
+}
+
+/// Says what bounds the fleet's cost. `up` is the path of `up.sh`.
+fn limits(args: &SpotArgs, node_hours: f64, up: &str) -> String {
     if args.spot == Some(Launcher::Skypilot) {
-        if args.max_node_hours.is_some() || args.max_stall_minutes.is_some() || args.email.is_some()
-        {
-            bail!("--max-node-hours, --max-stall-minutes and --email need --spot aws");
-        }
-        return Ok("SkyPilot has no spending limit and no alarm, and also rents idle nodes".into());
+        return "SkyPilot has no spending limit and no alarm, and also rents idle nodes".into();
     }
     let minutes = args.max_stall_minutes.unwrap_or(STALL_MINUTES);
-    let cap = match args.max_node_hours {
-        Some(hours) => format!(", or after {hours} node hours"),
-        None => "; --max-node-hours adds a cap".into(),
-    };
     let alarms = args.email.as_deref().unwrap_or("nobody without --email");
-    Ok(format!(
-        "the fleet ends with the job, or after {minutes} minutes without a step{cap}\n\
+    format!(
+        "the fleet ends with the job, after {minutes} minutes without a step, or after \
+         {node_hours} node hours\n\
+         at that cap it saves the job; to raise it and go on: bash {up} MaxNodeHours=HOURS\n\
          alarms go to {alarms}"
-    ))
+    )
 }
 
 fn shell_words<'a>(words: impl IntoIterator<Item = &'a String>) -> String {

@@ -17,6 +17,7 @@ pub(super) const FILE: &str = "pins.txt";
 const ENGINE_PINS: &str = "torch==2.11.0\n";
 const MAX_BYTES: u64 = 1 << 20;
 const BLACKWELL: u32 = 100;
+const BLACKWELL_ULTRA: u32 = 103;
 
 /// The files that were written before for the same checkpoint folder.
 struct Earlier {
@@ -69,6 +70,8 @@ impl Job {
         let oldest_torch = match args.known_gpu() {
             _ if !self.runs_python() => ["2.11", "the engine"],
             _ if !on_gpu => ["2.6", "elastic"],
+            // Older wheels have NVRTC 12.8, which cannot compile for it.
+            Some(gpu) if gpu.sm == BLACKWELL_ULTRA => ["2.11", "this GPU"],
             Some(gpu) if gpu.sm >= BLACKWELL => ["2.8", "this GPU"],
             // PyPI's torch 2.6 has NCCL 2.21.
             _ => ["2.7", "NCCL 2.26"],

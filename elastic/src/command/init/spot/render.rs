@@ -77,7 +77,7 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
     values.set("uses_engine", !job.runs_python());
     values.set("uses_triton", job.runs_python() && job.config.elastic.device != Device::Cpu);
     values.set("arguments", shell_words(&job.arguments));
-    // Under `auto`, a machine with a broken driver would train on its CPUs.
+    // Under `auto`, a machine without a driver would train on its CPUs.
     values.set("device", if job.config.elastic.device == Device::Cpu { "cpu" } else { "cuda" });
     values.set("credentials", include_str!("credentials.sh").trim_end());
     values.set("pack", values.fill(include_str!("pack.sh").trim_end()));
@@ -92,6 +92,7 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
         values.set("is_script", job.config.is_script());
         values.set("inputs", shell_words(&job.urls));
         set_permissions(&mut values, &job.urls, checkpoints, &fleet)?;
+        values.set("max_node_hours", job.max_node_hours);
         set_stack(&mut values, args, region);
         [
             ("stack.yaml", include_str!("aws/stack.yaml")),
@@ -126,7 +127,6 @@ fn set_stack(values: &mut Values, args: &SpotArgs, region: &str) {
     let subnets = BTreeMap::from_iter(('a'..='f').enumerate().map(subnet));
     values.set("zones", json!(Vec::from_iter(subnets.keys())));
     values.set("subnets", json!(subnets));
-    values.set("max_node_hours", args.max_node_hours.unwrap_or(0.0));
     values.set("max_stall_minutes", args.max_stall_minutes.unwrap_or(STALL_MINUTES));
     let emails = args.email.iter().map(|address| json!({"Protocol": "email", "Endpoint": address}));
     values.set("subscriptions", json!(Vec::from_iter(emails)));

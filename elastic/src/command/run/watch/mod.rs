@@ -27,9 +27,9 @@ use actors::{
         stall,
     },
 };
-use anyhow::Result;
+use anyhow::{Context, Result};
 use common::error::describe;
-use config::Config;
+use config::{Config, Resolved, Start};
 use job::{
     NodeId,
     plan::Timestamp,
@@ -64,6 +64,35 @@ pub(super) fn time_to_finish(config: &Config) -> Duration {
         }
         None if sends || std::env::var_os(webhook::URL).is_some() => LAST_FLUSH,
         None => Duration::ZERO,
+    }
+}
+
+/// Refuses a new job whose tracker cannot start. A job that has trained goes on without it.
+pub(super) fn check_trackers(resolved: &Resolved) -> Result<()> {
+    let config = &resolved.config;
+    let metrics = &config.metrics;
+    if !(metrics.enable_wandb || metrics.enable_mlflow) || may_have_trained(resolved) {
+        return Ok(());
+    }
+    let check = || -> Result<()> {
+        if metrics.enable_mlflow {
+            Mlflow::new(Path::new(&config.job.dump_folder)).context("metrics.enable_mlflow")?;
+        }
+        if metrics.enable_wandb {
+            wandb::check().context("metrics.enable_wandb")?;
+        }
+        Ok(())
+    };
+    // A folder that cannot be read may hold a job.
+    let is_readable = || super::fresh::folder(config).is_ok_and(|it| it.history().is_ok());
+    check().or_else(|error| if is_readable() { Err(error) } else { Ok(()) })
+}
+
+fn may_have_trained(resolved: &Resolved) -> bool {
+    // In a bucket, `--fresh` stays in the command of a job that it has created long ago.
+    match resolved.start_if_applied().map_or_else(|| resolved.start(), |(start, _)| start) {
+        Start::New | Start::Branch(_) => false,
+        start => !start.own_job().is_some_and(|job| job.checkpoint.create_seed_checkpoint),
     }
 }
 

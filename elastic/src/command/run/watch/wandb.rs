@@ -9,6 +9,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
+use anyhow::{Context, bail};
 use serde_json::{Value, json};
 
 use super::{
@@ -20,6 +21,18 @@ use super::{
 
 const CLIENT: &str = include_str!("wandb_client.py");
 const MAX_ANSWER: u64 = 64 << 10;
+
+/// Fails if the client lacks its package or a key.
+pub(super) fn check() -> anyhow::Result<()> {
+    let python = config::python();
+    let output = Command::new(&python).args(["-c", CLIENT, "check"]).stdin(Stdio::null()).output();
+    let output = output.with_context(|| format!("cannot start {}", python.display()))?;
+    if !output.status.success() {
+        let said = String::from_utf8_lossy(&output.stderr);
+        bail!("{}", said.lines().next_back().unwrap_or("its client has failed"));
+    }
+    Ok(())
+}
 
 pub(super) struct Wandb {
     /// The client keeps its files in `wandb` there.

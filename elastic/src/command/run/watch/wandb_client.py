@@ -1,6 +1,7 @@
 """Passes JSON lines from standard input to Weights & Biases, as one part of a job's run.
 
-The first line describes the run, and is answered with one line on standard output.
+The first line describes the run, and is answered with one line on standard output. With an
+argument, this only checks that a run could start.
 """
 
 import os
@@ -38,6 +39,18 @@ def start(job: dict[str, Any]) -> Any:
     return run
 
 
+def check() -> None:
+    signal.alarm(TIMEOUT_S)
+    try:
+        import wandb
+    except ImportError as error:
+        sys.exit(f"{error}: install wandb for {sys.executable}, or name another in ELASTIC_PYTHON")
+    is_offline = os.environ.get("WANDB_MODE") in ("offline", "dryrun", "disabled")
+    if not is_offline and not os.environ.get("WANDB_API_KEY"):
+        # Without a terminal, this fails unless `wandb login` has stored a key.
+        wandb.login(verify=False)
+
+
 def main() -> None:
     answer = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
@@ -71,4 +84,7 @@ def main() -> None:
     run.finish(exit_code=int(end != "finished"))
 
 
-main()
+if sys.argv[1:]:
+    check()
+else:
+    main()
