@@ -309,6 +309,12 @@ impl World {
 
     /// Asks the others to be let in: any member can, unless the name is taken.
     fn join(&mut self, node: usize) -> Option<Home> {
+        // A frozen node has outlived a requeue and runs again, so the job is not silent after all.
+        if self.requeued && (0..self.nodes.len()).any(|old| self.runs(old)) {
+            self.requeued = false;
+            let new = self.nodes.iter_mut().filter(|node| node.home.is_none());
+            new.for_each(|node| node.arrival = Some(Arrival::new(self.now)));
+        }
         if self.restarts_job(node) {
             self.requeued = true;
             return self.found_again(node);
