@@ -107,6 +107,8 @@ fn store_5_an_idle_minority_displaces_no_newer_state() {
     check(idle_minority, [900_447]);
     // Both groups have trained, and the old one still uploads when its storage returns.
     check(idle_minority, [230]);
+    // OBS-3: a second node turns out not to write, while it sends the state to the only writer.
+    check(idle_minority, [750_733]);
 }
 
 #[test]

@@ -134,6 +134,8 @@ fn stop_3_pinned() {
     check(scenario, [730_281, 732_761]);
     // The notice comes during a resharding.
     check(scenario, [730_935]);
+    // The same, and the nodes that stay hold every old shard only with their standbys.
+    check(scenario, [751_220]);
     // Replacements take the job for dead, because its storage is slow or fails.
     check(scenario, [731_179, 732_560, 734_942]);
     // The node that stays has handed its own shards to the only writer.

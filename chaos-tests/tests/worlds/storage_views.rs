@@ -294,6 +294,10 @@ fn store_2_store_3_pinned() {
     check(scenario, [930_410]);
     // The only writer has a notice, and the failures of the nodes that stay are listed last.
     check(scenario, [740_481]);
+    // A node that cannot write holds shards of a step that the job must give up.
+    check(scenario, [751_485]);
+    // A full disk delays a restart with other keys, until a paused node trains again.
+    check(scenario, [760_139]);
 }
 
 /// A job with default timeouts in which all nodes train, on a bucket if it has a `latency`.

@@ -203,3 +203,15 @@ fn save_1_the_other_nodes_stop_an_upload_that_has_lost_a_writer() {
 fn stop_3_the_holder_that_stays_takes_part_in_the_save() {
     check(scenario, [740_350, 742_704]);
 }
+
+/// A save must reshard. While its plan waits for a transfer, the only node that stays is warned too.
+#[test]
+fn stop_3_a_save_hands_nothing_over_to_a_node_that_was_warned_meanwhile() {
+    check(scenario, [752_329, 760_482]);
+}
+
+/// The job waits a minute for the only copy of a shard, whose node has vanished during an upload.
+#[test]
+fn save_1_an_upload_ends_while_the_job_waits_for_a_silent_holder() {
+    check(scenario, [70_586, 760_153]);
+}

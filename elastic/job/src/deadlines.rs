@@ -196,7 +196,7 @@ pub(crate) enum PlannerDeadline {
     SaveAlone,
     /// Nodes poll once a second, so the notices of one wave reach the leader within this time.
     Wave,
-    /// A drained node no longer waits for an upload that has stood still for this long.
+    /// The job no longer counts on an upload that has stood still, or lacked a node, for this long.
     UploadStall,
 }
 

@@ -13,6 +13,7 @@ use std::{
 
 use crate::{
     Generation, NodeId, WorkerId,
+    deadlines::PlannerDeadline,
     era::{EVICT_ADVICE, former},
     failure::FailureKind,
     plan::{Member, Plan, Purpose, Stop, WorkerRef},
@@ -162,9 +163,21 @@ pub(super) fn postpones_plan(
         return None;
     }
     if crashed.is_empty() && hold_only_copy(state, view, plan, &silent) {
-        return forbids_rollback(state, view, limits);
+        let ends_upload = upload_lacks_node(state, view, limits, &silent);
+        return forbids_rollback(state, view, limits).filter(|_| !ends_upload);
     }
     patience::waits(state, view, limits, plan, &Missing { silent, crashed }, enough)
+}
+
+/// SAVE-1: whether ranks upload a save that has long lacked a `silent` node. A new plan cancels that
+/// upload, and repeats the save if the node returns. Its seal still waits for the node.
+fn upload_lacks_node(state: &JobState, view: &View, limits: &Limits, silent: &[&Member]) -> bool {
+    let stall = PlannerDeadline::UploadStall.of(limits);
+    let is_overdue =
+        |worker| !state.is_current(worker) && view.absences.durations.get(worker) >= Some(&stall);
+    let mut uploads = view.heartbeats().flat_map(|(_, beat)| &beat.uploads);
+    silent.iter().any(|member| is_overdue(&member.worker))
+        && uploads.any(|(_, upload)| upload.is_running)
 }
 
 /// Whether the mesh is known to lose unsaved steps without these members.

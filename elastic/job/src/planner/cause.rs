@@ -293,12 +293,13 @@ fn members_cannot_write(situation: &Situation) -> Option<Cause> {
     if next.precedes_save && (has_handed_over || may_have_copies || !state.is_sealed()) {
         return Some(Cause::None);
     }
-    // LOAD-2: a rank whose read hangs cannot answer the plan, and the others need not wait for it.
-    let holds_up_seal = || {
-        donors::lose_no_step(state, view, &plan.members).is_none()
-            && donors::lose_no_step(state, view, &next.ranks) == Some(true)
+    let precedes_seal = || match donors::lose_no_step(state, view, &plan.members) {
+        // LOAD-2: a rank whose read hangs cannot answer, and the others need not wait for it.
+        None => donors::lose_no_step(state, view, &next.ranks) == Some(true),
+        // A rollback would give the non-writers shards that they may be unable to hand over.
+        Some(loses_no_step) => !loses_no_step,
     };
-    if (!state.is_sealed() && !holds_up_seal()) || situation.may_drop_last_writer() {
+    if (!state.is_sealed() && !precedes_seal()) || situation.may_drop_last_writer() {
         return None;
     }
     let names = first_of(&nodes, ", ", ToString::to_string);
@@ -364,6 +365,9 @@ fn save_instead_of_resharding(
 /// STOP-1: members have begun to leave since the plan was made.
 fn new_leavers(situation: &Situation) -> Option<Cause> {
     let &Situation { state, view, plan, next, .. } = situation;
+    if next.purpose == Purpose::SaveAndStop && handover::goes_to_leavers(state, plan) {
+        return Some(Cause::Plan(Because::change(plan.stop, situation.before_leaving("saving"))));
+    }
     if next.purpose != Purpose::Train || !handover::is_outdated(state, view, plan, &next.ranks) {
         return None;
     }

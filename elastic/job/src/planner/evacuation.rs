@@ -55,7 +55,7 @@ pub(super) fn next_move(
         // A member is lost, and the recovery from that comes first.
         return None;
     }
-    if gives_shards_away(state, view, plan) {
+    if gives_shards_away(state, view, plan, &ready) {
         return Some((Move::KeepOldShards, savers::on_staying_nodes(state, view)));
     }
     if uploads::planned_save(state, view) != Some(Save::Pending) {
@@ -139,8 +139,8 @@ fn heirs_own_every_shard(state: &JobState, mesh: Mesh, ranks: &[Member]) -> bool
 }
 
 /// Whether a notice has come during a resharding, after which the nodes that stay may lack a shard
-/// that they hold now.
-fn gives_shards_away(state: &JobState, view: &View, plan: &Plan) -> bool {
+/// that they hold now, standbys included.
+fn gives_shards_away(state: &JobState, view: &View, plan: &Plan, ready: &[Member]) -> bool {
     if !has_notice(state, &plan.members) || !has_new_leavers(state, plan) {
         return false;
     }
@@ -150,7 +150,8 @@ fn gives_shards_away(state: &JobState, view: &View, plan: &Plan) -> bool {
         let own = holdings::of(state, view, &member.worker).own_shard();
         own.is_some_and(|own| own != state.mesh().shard(rank))
     };
-    holdings::hold_if_aborted(state, view, plan, is_heir) == Some(true)
+    holdings::hold_if_aborted(state, view, plan, is_heir)
+        .is_some_and(|held| held || holdings::hold_now(state, view, &staying(state, ready)))
         && (0..).zip(&plan.members).any(gets_other_shard)
         && !holdings::hold_throughout(state, view, plan, &heirs)
 }

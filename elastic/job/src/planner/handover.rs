@@ -13,7 +13,7 @@ use crate::{
         holdings::{self, hold_now, hold_throughout},
         pool,
         progress::{has_settled, is_loading},
-        ranks::{has_leaver, has_new_leavers, has_notice, is_leaving, staying},
+        ranks::{has_leaver, has_new_leavers, has_notice, is_leaving, staying, workers_of_plan},
         savers,
         uploads::{self, Save},
         view::View,
@@ -90,6 +90,16 @@ pub(super) fn is_outdated(state: &JobState, view: &View, plan: &Plan, wanted: &[
     // The peer copies in transit will probably suffice, and until then the old shards do.
     let may_wait = !has_settled(state, view, plan) && hold_now(state, view, &staying);
     staying.len() < wanted.len() && !may_wait
+}
+
+/// STOP-3: whether an unsealed plan to save would spend its resharding on copies for ranks that have
+/// since begun to leave too. The save waits for that transfer.
+pub(super) fn goes_to_leavers(state: &JobState, plan: &Plan) -> bool {
+    plan.purpose == Purpose::SaveAndStop
+        && !state.is_sealed()
+        && !state.leavers().is_empty()
+        && has_new_leavers(state, plan)
+        && workers_of_plan(state).ne(&state.sealed_members)
 }
 
 /// Whether the leavers, which the `wanted` ranks do not need, all have time for another step.

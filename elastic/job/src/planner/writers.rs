@@ -17,7 +17,10 @@ use crate::{
     planner::{
         Limits, donors, holdings, layout, pool,
         progress::{has_settled, is_loading, is_training, last_step, reached},
-        ranks::{distinct_nodes, has_writer, is_leaving, members, non_writers, plan_has_writer},
+        ranks::{
+            distinct_nodes, has_writer, is_leaving, members, non_writers, plan_has_writer,
+            workers_of_plan,
+        },
         uploads::{self, Save},
         view::View,
     },
@@ -91,8 +94,10 @@ pub(super) fn partner(state: &JobState, view: &View, workers: &[Member]) -> Opti
         return None;
     }
     let holds_state = among(state.holders());
-    let staying = others.iter().filter(|member| !is_leaving(state, &member.worker.node));
-    let name = &staying.min_by_key(|member| !holds_state(&member.worker))?.worker.node;
+    // A swap during a transfer would drop the only rank that knows the mesh's last step (OBS-3).
+    let trains = among(workers_of_plan(state));
+    let staying = others.iter().map(|of| &of.worker).filter(|of| !is_leaving(state, &of.node));
+    let name = &staying.min_by_key(|worker| (!holds_state(worker), !trains(worker)))?.node;
     let ranks = writers.len() + others.iter().filter(|member| member.worker.node == *name).count();
     let pair =
         layout::of(state, view, ranks).filter(|mesh| mesh.ranks() as usize > writers.len())?;
@@ -218,8 +223,16 @@ pub(super) fn hold_all_that_others_do(state: &JobState, view: &View, writers: &[
     }
     if !state.is_sealed() {
         // The writers' answers to the plan decide. Until all have come, their reported shards do.
-        return donors::lose_no_step(state, view, writers)
-            .unwrap_or_else(|| holdings::hold_throughout(state, view, plan, writers));
+        let step_of = |workers: &[Member]| donors::step_in_memory(state, view, workers);
+        return match donors::lose_no_step(state, view, writers) {
+            None => holdings::hold_throughout(state, view, plan, writers),
+            Some(true) => true,
+            // Shards of a step that is incomplete even with the non-writers are worth no rank.
+            Some(false) => {
+                donors::lose_no_step(state, view, &plan.members) == Some(false)
+                    && step_of(&pool::ready(state, view)) <= step_of(writers)
+            }
+        };
     }
     is_loading(state, view) || holdings::hold_throughout(state, view, plan, writers)
 }
