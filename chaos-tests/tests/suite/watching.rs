@@ -482,7 +482,7 @@ fn every_command_names_a_bucket_that_hangs_and_gives_up() {
         let (code, said) = job.ended(name);
         assert_ne!(code, Some(0), "{said}");
         // One wait of 30 s has three such lines, and a second one would double them.
-        let reports = said.matches("s3://b has not answered for").count();
+        let reports = said.matches("s3://b does not answer").count();
         assert!((1..6).contains(&reports), "{name}: {said}");
         assert_says(&said, "has been unavailable for");
     }

@@ -55,6 +55,7 @@ impl Resolved {
         let is_unset = !self.origins.contains_key(&key.full_name());
         // A configuration that a program has built has no origins.
         let is_default = is_unset && (key.get)(config) == (key.get)(&Config::default());
+        let follows_gpus = is_default || is_unset && config.elastic.use_all_gpus;
         let is_context = config.model.max_seq_len == Some(config.training.seq_len);
         let follows = match (key.section, key.name) {
             ("training", "seq_len") => config.sft.enable && (is_default || is_unset && is_context),
@@ -64,10 +65,8 @@ impl Resolved {
             ("checkpoint", "keep_best") => {
                 return is_default && (config.validation.enable || config.is_script());
             }
-            ("training", "mixed_precision_param") => is_default,
-            ("elastic", "nproc_per_node" | "use_all_gpus") => {
-                return is_default || is_unset && config.elastic.use_all_gpus;
-            }
+            ("training", "mixed_precision_param") => follows_gpus,
+            ("elastic", "nproc_per_node" | "use_all_gpus") => return follows_gpus,
             ("lora", "alpha" | "merge") => {
                 is_default && config.checkpoint.initial_load_path.is_some()
             }

@@ -54,8 +54,8 @@ COMMAND = (
         ("aws", "aws --max-node-hours 0", "--max-node-hours"),
         ("aws", "skypilot --max-node-hours 1", "need --spot aws"),
         ("aws", "aws --nproc-per-node 2", "g6.xlarge has 1 GPU"),
-        ("aws", "aws --metrics.enable_wandb --secret WANDB_API_KEY", "would lack wandb"),
-        ("aws", "aws --metrics.enable_wandb --without wandb", "add --secret WANDB_API_KEY"),
+        ("aws", "aws --metrics.enable_wandb --without wandb", "would lack wandb"),
+        ("aws", "aws --metrics.enable_wandb", "add --secret WANDB_API_KEY"),
         ("aws", "aws --metrics.enable_mlflow", "add --secret MLFLOW_TRACKING_URI"),
         (
             "aws",

@@ -111,6 +111,9 @@ def test_the_plain_command_trains_on_all_gpus_in_bfloat16() -> None:
     second = node(2, port, *flags, prefix=[NULL], CUDA_VISIBLE_DEVICES="2,3")
     second.until(lambda: "training on 3 of 4 GPUs" in status())
     assert "this machine uses 1 of its 2 GPUs" in second.output()
+    first.kill()
+    second.kill()
+    assert "the job trains on GPUs, but this node would use none" in node(1, port).finish(2)
 
 
 def derived(*flags: str, gpus: str = "0,1,2,3,4", **env: str) -> tuple[int, str]:

@@ -41,7 +41,7 @@ impl Input {
         resolved.config.elastic.nproc_per_node = args.gpus_per_node;
         let gpu = options.cluster.chosen_gpu();
         if let Some(gpu) = gpu {
-            if resolved.config.elastic.device == Device::Cpu {
+            if resolved.given.get("elastic.device") == Some(&Device::Cpu.to_value()) {
                 eprintln!("elastic: note: --gpu {} replaces elastic.device = \"cpu\"", gpu.name);
             }
             resolved.config.elastic.device = Device::Cuda;

@@ -4,8 +4,9 @@
 use std::path::Path;
 
 use actors::unstable::announced;
+use anyhow::ensure;
 use common::error::describe;
-use config::{Config, Resolved, schema::Device};
+use config::{Config, Field, Resolved, driver::CPU_ADVICE, schema::Device};
 use transport::control::JoinToken;
 
 use super::{dataset, fresh, gpus, initial, unfit, usage_error};
@@ -59,7 +60,7 @@ pub(super) fn load(args: &RunArgs) -> Result<Resolved, Status> {
     if let Some(group) = role().group() {
         resolved.config.elastic.device = if group.uses_gpus { Device::Cuda } else { Device::Cpu };
     } else {
-        let chosen = resolved.config.choose_device();
+        let chosen = resolved.config.choose_device().and_then(|()| check_stays_on_gpus(&resolved));
         chosen.map_err(|error| machine_error(args, &resolved.config, usage_error(error)))?;
         resolved.notes.extend(resolved.config.cpu_precision_note());
         if resolved.config.training.enable_cpu_offload && !resolved.config.uses_gpus() {
@@ -68,6 +69,18 @@ pub(super) fn load(args: &RunArgs) -> Result<Resolved, Status> {
         resolved.notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
     }
     Ok(resolved)
+}
+
+/// Refuses to move a job from GPUs to the CPU unasked, as in a container that was given none.
+fn check_stays_on_gpus(resolved: &Resolved) -> anyhow::Result<()> {
+    let config = &resolved.config;
+    let is_asked = resolved.given.get("elastic.device") == Some(&Device::Cpu.to_value());
+    let is_settled = is_asked || config.uses_gpus() || config.elastic.worker_bin.is_some();
+    ensure!(
+        is_settled || !resolved.start().resumed_job().is_some_and(Config::uses_gpus),
+        "the job trains on GPUs, but this node would use none. {CPU_ADVICE}"
+    );
+    Ok(())
 }
 
 /// Refuses a configuration that cannot run, and a malformed token.

@@ -151,12 +151,9 @@ fn packages_and_files(
         |path: &str| !path.starts_with("..") && job.files.iter().any(|other| is_below(path, other));
     let mut all = Vec::new();
     packages.retain(|package| is_needed(package));
-    if job.config.metrics.enable_wandb
-        && !requirements.contains("wandb")
-        && is_needed("wandb")
-        && !packages.contains(&"wandb".into())
-    {
-        packages.push("wandb".into());
+    if job.config.metrics.enable_wandb && !requirements.contains("wandb") {
+        packages.retain(|package| package != "wandb");
+        all.push(format!("the nodes would lack wandb, for metrics.enable_wandb: add it to {file}"));
     }
     if let Some(first) = packages.first() {
         all.push(format!(

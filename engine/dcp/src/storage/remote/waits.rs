@@ -26,9 +26,6 @@ pub(super) fn note(bucket: &str, waited: Duration) {
         && let Some(reporter) = lock(&REPORTER).as_mut().filter(|it| it.due <= Instant::now())
     {
         reporter.due = Instant::now() + INTERVAL;
-        (reporter.print)(&format!(
-            "{bucket} has not answered for {} s; retrying",
-            waited.as_secs()
-        ));
+        (reporter.print)(&format!("{bucket} does not answer; retrying"));
     }
 }
