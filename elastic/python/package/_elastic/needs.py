@@ -21,7 +21,7 @@ IMPLIED = {("transformers", "Trainer"): "accelerate"}
 # A folder whose name starts like this is probably the output of an earlier run.
 OUTPUTS = ("out", "checkpoint", "log", "result", "run", "save")
 # Every machine has its own.
-SYSTEM = {("/", name) for name in ("bin", "dev", "etc", "proc", "sys")}
+SYSTEM = {("/", name) for name in ("bin", "etc", "proc", "sys")}
 
 
 def name_of(requirement: str) -> str:
@@ -45,7 +45,7 @@ def installed_by(requirements: list[str]) -> set[str]:
 
 def is_input(path: str) -> bool:
     parts = Path(path).parts
-    if parts[:2] in SYSTEM:
+    if parts[:2] in SYSTEM or parts == ("/", "dev", "shm"):
         return False
     is_data = len(parts) > 2 * os.path.isabs(path) and not any(
         it.startswith(OUTPUTS) for it in parts
