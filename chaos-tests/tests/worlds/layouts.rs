@@ -88,7 +88,7 @@ fn campaign_the_guarantees_hold_while_more_layouts_change() {
 
 #[test]
 fn peer_1_no_change_of_layout_makes_a_single_loss_roll_back() {
-    check_single_losses(seeds(0..64));
+    check_single_losses(seeds(0..80));
 }
 
 #[test]
