@@ -230,16 +230,17 @@ def test_campaign_the_pretraining_fleet_leads_to_an_export(fleet):
 def test_campaign_a_gpu_script_is_planned_on_a_machine_without_gpus(fleet):
     shell("elastic init; touch data.jsonl")
     command = Page("docs/running/spot.md").take("--job train.py")
-    assert "L40S" in shell(command.replace(" -- ", f" {fleet.endpoint} -- "))
+    assert "L40S" in shell(command.replace(" -- ", f" --include text.txt {fleet.endpoint} -- "))
     assert "--elastic.device=cuda" in Path("tune/run.sh").read_text()
 
 
 def test_campaign_a_broken_job_file_ends_at_zero(fleet):
     shell("elastic init; sed -i s,text.txt,s3://my-bucket/missing, job.toml")
+    shell("elastic data prepare text.txt --out s3://my-bucket/missing")
     up, down = init(fleet, "--job job.toml")
-    fleet.s3.put_object(Bucket="my-bucket", Key="missing")
     shell(up)
-    fleet.s3.delete_object(Bucket="my-bucket", Key="missing")
+    for found in fleet.s3.list_objects_v2(Bucket="my-bucket", Prefix="missing/")["Contents"]:
+        fleet.s3.delete_object(Bucket="my-bucket", Key=found["Key"])
     fleet.await_zero()
     assert fleet.state()["ended"] == "2 nodes have failed without a new step"
     assert len(fleet.gone) == 2
