@@ -7,7 +7,6 @@
 pub mod agent;
 pub mod breakpoint;
 pub mod clock;
-mod compat;
 pub mod control_group;
 mod lifeline;
 pub mod observer;

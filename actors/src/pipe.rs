@@ -1,9 +1,12 @@
 //! Messages over the socket pair between an agent and its worker. Its end is
 //! death noticed at once (LS-3).
+//!
+//! The messages of two releases differ, so a worker's first frame names its release.
 
 use std::{io, marker::PhantomData};
 
-use job::unstable::Frame;
+use job::codec;
+use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{
@@ -11,6 +14,7 @@ use tokio::{
         unix::{OwnedReadHalf, OwnedWriteHalf},
     },
 };
+use transport::control::PROTOCOL;
 
 /// The largest message. Shard indexes are the biggest; one of 100,000 entries
 /// stays below.
@@ -19,11 +23,16 @@ const MAX_FRAME: usize = 32 << 20;
 /// Explains a message that does not decode.
 pub(crate) const OTHER_BUILD: &str = "elastic and its worker program must be of one build";
 
+/// The first frame of a worker. Every later release must be able to show it.
+fn greeting() -> String {
+    format!("elastic {} (protocol {PROTOCOL})", env!("CARGO_PKG_VERSION"))
+}
+
 /// Splits a connected stream into a sender and a receiver of messages.
 #[must_use]
-pub(crate) fn split<O: Frame, I: Frame>(stream: UnixStream) -> (Sender<O>, Receiver<I>) {
+pub(crate) fn split<O, I>(stream: UnixStream) -> (Sender<O>, Receiver<I>) {
     let (read, write) = stream.into_split();
-    (Sender { write, message: PhantomData }, Receiver { read, partial: Default::default() })
+    (Sender { write, message: PhantomData }, Receiver { read, message: PhantomData })
 }
 
 /// The sending half.
@@ -35,42 +44,53 @@ pub(crate) struct Sender<O> {
 
 /// The receiving half.
 #[derive(Debug)]
-pub(crate) struct Receiver<I: Frame> {
+pub(crate) struct Receiver<I> {
     read: OwnedReadHalf,
-    partial: I::Partial,
+    message: PhantomData<fn() -> I>,
 }
 
-impl<O: Frame> Sender<O> {
+impl<O: Serialize> Sender<O> {
+    /// Names this worker's release, before any message.
+    pub(crate) async fn greet(&mut self) -> io::Result<()> {
+        self.write_frame(greeting().as_bytes()).await
+    }
+
     /// Sends one message.
     ///
     /// # Errors
     /// When the other side is gone.
     pub(crate) async fn send(&mut self, message: O) -> io::Result<()> {
-        let mut frames = Vec::new();
-        for body in message.encode() {
-            if body.len() > MAX_FRAME {
-                return Err(io::Error::other("message too large for the worker's pipe"));
-            }
-            frames.extend_from_slice(&(body.len() as u32).to_le_bytes());
-            frames.extend_from_slice(&body);
+        self.write_frame(&codec::encode(&message)).await
+    }
+
+    async fn write_frame(&mut self, body: &[u8]) -> io::Result<()> {
+        if body.len() > MAX_FRAME {
+            return Err(io::Error::other("message too large for the worker's pipe"));
         }
-        self.write.write_all(&frames).await
+        self.write.write_all(&[&(body.len() as u32).to_le_bytes(), body].concat()).await
     }
 }
 
-impl<I: Frame> Receiver<I> {
+impl<I: DeserializeOwned> Receiver<I> {
+    /// Reads a worker's first frame. Returns the reason to refuse it, if it is of another release.
+    pub(crate) async fn check_greeting(&mut self) -> Option<String> {
+        let (frame, own) = (self.read_frame().await.ok()??, greeting());
+        let other = match str::from_utf8(&frame) {
+            Ok(other) if other == own => return None,
+            Ok(other) if other.starts_with("elastic ") && other.len() < 100 => other,
+            _ => "elastic 0.6.0 or earlier",
+        };
+        Some(format!("is of {other}, but its agent is of {own}"))
+    }
+
     /// Receives one message; `None` when the other side is gone. Not
     /// cancel-safe: give it a task of its own.
     ///
     /// # Errors
     /// When the bytes are no message.
     pub(crate) async fn receive(&mut self) -> io::Result<Option<I>> {
-        while let Some(frame) = self.read_frame().await? {
-            if let Some(message) = I::decode(&frame, &mut self.partial).map_err(io::Error::other)? {
-                return Ok(Some(message));
-            }
-        }
-        Ok(None)
+        let frame = self.read_frame().await?;
+        frame.map(|frame| codec::decode(&frame).map_err(io::Error::other)).transpose()
     }
 
     async fn read_frame(&mut self) -> io::Result<Option<Vec<u8>>> {

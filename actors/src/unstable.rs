@@ -8,7 +8,6 @@ pub use crate::agent::driver::serve::serve;
 pub use crate::agent::ending::Ended;
 pub use crate::agent::folder::preparing::{Preparations, announced};
 pub use crate::agent::folder::record::JobRecord;
-pub use crate::agent::joining::policy::EntryPolicy;
 pub use crate::agent::options::node_folder;
 pub use crate::agent::processes::health::has_dead_gpu;
 pub use crate::agent::processes::oom::cgroup_memory_limit;
@@ -41,9 +40,9 @@ pub fn previous_job(folder: &dcp::Folder) -> Option<crate::agent::folder::restar
 
 /// What the command line asks an agent.
 pub mod admin {
+    pub use crate::agent::admin::Status;
     pub use crate::agent::admin::{Request, request, request_blocking};
     use crate::agent::{Response, remote::Client};
-    pub use crate::compat::status::Status;
 
     /// Like [`request`], for an agent on another machine. Fails if the agent does not answer.
     pub async fn request_remote(client: &Client, request: &Request) -> Result<Response, String> {

@@ -1,124 +1,32 @@
-//! The released command line, which [`crate::command::dispatch`] runs. These types do not grow:
-//! the program's own parser has private ones for newer commands and flags.
+//! The arguments of the commands, which `command::line` lists.
 
 mod chaos;
-mod ckpt;
 mod finetune;
 pub(crate) mod torchrun;
 
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Subcommand};
 use common::exit::EXIT_CODES;
 use config::{ConfigError, Context, Resolved, reference};
 use job::NodeId;
 
-pub use crate::command::{doctor::DoctorArgs, torchrun::TorchrunArgs};
-pub use bench::{BenchDataArgs, CheckpointArgs, CollectivesArgs, ControlArgs, RecoveryArgs};
-pub use chaos::{ChaosArgs, DashboardArgs, ReportArgs};
-pub use ckpt::{CkptCommand, FromHfArgs, HfModel, ShowArgs, ToHfArgs};
-pub use config::schema::ExportDtype;
-pub use finetune::FinetuneArgs;
-pub use prepare::PrepareArgs;
-
-const START_HERE: &str = "\
-Start here:
-  elastic init demo --finetune    writes a fine-tune, and prints the command that runs it
-  elastic init demo               writes a pretraining job and a Python script
-
-`elastic COMMAND --help` describes a command.";
-
-/// Fault-tolerant, elastic training and fine-tuning.
-#[derive(Debug, Parser)]
-#[command(
-    name = "elastic",
-    version = crate::version::text(),
-    long_about = "Fault-tolerant, elastic training and fine-tuning.\n\nRun the same command on every node. \
-         When a node dies, hangs, is preempted or joins, training continues with the same global \
-         batch. By default the result is bit-identical to that of an uninterrupted run.",
-    after_help = START_HERE,
-    after_long_help = format!("{START_HERE}\n\n{EXIT_CODES}"),
-    subcommand_required = true,
-    arg_required_else_help = true,
-    max_term_width = 100
-)]
-pub struct Cli {
-    /// What to do.
-    #[command(subcommand)]
-    pub command: Command,
-}
-
-/// What to do.
-#[derive(Debug, Subcommand)]
-pub enum Command {
-    /// Train as one node of a job, or run several nodes on this machine.
-    Run(Box<RunArgs>),
-    /// Run an unchanged torchrun script, and restart it on each membership change.
-    Torchrun(Box<TorchrunArgs>),
-    /// Write a small starter job, or the files of a spot fleet.
-    Init {
-        /// Where to write it.
-        #[arg(default_value = ".")]
-        folder: PathBuf,
-    },
-    /// Check this machine's GPUs, libraries, ports and storage, or test a whole cluster.
-    Doctor(DoctorArgs),
-    /// Fine-tune a Hugging Face model on instructions or chats, with LoRA by default.
-    #[command(aliases = ["finetune_lora", "finetune-lora"])]
-    Finetune(FinetuneArgs),
-    /// Fine-tune all weights, like `elastic finetune --lora_r 0`.
-    #[command(alias = "finetune_full")]
-    FinetuneFull(FinetuneArgs),
-    /// Show the nodes, step and lost time of a running job.
-    Status(StatusArgs),
-    /// Show the job's history of failures and membership changes.
-    Events(EventsArgs),
-    /// Serve a live, read-only web page of a job.
-    Dashboard(DashboardArgs),
-    /// Write the dashboard as one HTML file.
-    Report(ReportArgs),
-    /// Remove a node at the next step boundary, without losing a step.
-    Drain(DrainArgs),
-    /// Save a checkpoint and stop the job.
-    Stop(StopArgs),
-    /// Estimate whether a job fits, and how long it takes.
-    Plan(PlanArgs),
-    /// Inject faults into a job on this machine, check its results and measure its goodput.
-    Chaos(Box<ChaosArgs>),
-    /// Create, list and revoke join tokens.
-    #[command(subcommand)]
-    Token(TokenCommand),
-    /// Export, inspect and convert checkpoints.
-    #[command(subcommand)]
-    Ckpt(CkptCommand),
-    /// Convert the configuration files of other tools.
-    #[command(subcommand)]
-    Config(ConfigCommand),
-    /// Prepare datasets.
-    #[command(subcommand)]
-    Data(DataCommand),
-    /// Generate text from a checkpoint, an export or an adapter.
-    Generate(WorkerArgs),
-    /// Benchmark recovery, training steps, checkpoints and collectives.
-    #[command(subcommand)]
-    Bench(BenchCommand),
-    /// Print a shell completion script for commands, flags and settings.
-    #[command(after_help = "Example:\n  source <(elastic completions bash)")]
-    Completions {
-        /// The shell to print the script for.
-        shell: clap_complete::Shell,
-    },
-}
+pub(crate) use bench::{BenchDataArgs, CheckpointArgs, CollectivesArgs, ControlArgs, RecoveryArgs};
+pub(crate) use chaos::{ChaosArgs, DashboardArgs, ReportArgs};
+pub(crate) use finetune::FinetuneArgs;
+pub(crate) use prepare::PrepareArgs;
 
 /// Arguments of `elastic plan`.
 #[derive(Clone, Debug, Args)]
-pub struct PlanArgs {
-    /// TOML configuration file. Without one, every setting has its default. For a torchtitan
-    /// 0.2.2 file, use --job.config_file FILE instead.
+pub(crate) struct PlanArgs {
+    /// TOML configuration file, Python script, or a model to fine-tune with LoRA. Without one,
+    /// every setting has its default. For a torchtitan 0.2.2 file, use --job.config_file FILE instead.
     #[arg(value_name = "CONFIG")]
     pub config: Option<PathBuf>,
-    /// Number of nodes. Without it, the job's elastic.min_nodes counts.
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1 << 16))]
+    /// Number of nodes, or a range to compare in a table. Without it, the job's elastic.min_nodes
+    /// counts.
+    #[arg(long, value_name = "N|MIN:MAX", default_value_t = 1, allow_negative_numbers = true)]
+    #[arg(value_parser = crate::command::smallest_size)]
     pub nodes: u32,
     /// Number of ranks per node. Without it, the job's elastic.nproc_per_node counts, or the
     /// machine's GPUs.
@@ -151,7 +59,7 @@ pub struct PlanArgs {
          --optimizer.lr=3e-3, --checkpoint.no_enable. `elastic run --help` lists them, and all other flags.",
     after_long_help = run_help(),
 )]
-pub struct RunArgs {
+pub(crate) struct RunArgs {
     /// TOML configuration file, or a Python script that calls elastic.fit (its arguments follow
     /// `--`). Without one, every setting has its default. For a torchtitan 0.2.2 file,
     /// use --job.config_file FILE instead.
@@ -285,6 +193,26 @@ pub struct RunArgs {
     #[arg(long)]
     pub print_config: bool,
 
+    /// Folder or URL for checkpoints (checkpoint.folder). A relative path starts in the current
+    /// folder, as for `elastic status`.
+    #[arg(long, value_name = "DIR|URL")]
+    pub checkpoint_folder: Option<String>,
+
+    /// Print a short job file, with only the settings that were given, then exit.
+    #[arg(long, conflicts_with_all = ["print_config", "print_examples"])]
+    pub print_job: bool,
+
+    /// Print N fine-tuning examples (5 without N) with their loss mask, and counts of dropped and
+    /// truncated records, then exit.
+    #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "5")]
+    #[arg(conflicts_with = "print_config")]
+    pub print_examples: Option<usize>,
+
+    /// Start this node again if it crashes or exits with 1, 75 or 76, up to 20 times a day. A node
+    /// that was drained, preempted or sent a signal stays out. --fresh takes effect once.
+    #[arg(long)]
+    pub restart: bool,
+
     /// Arguments `--section.key value`, taken out before the others are parsed.
     #[arg(skip)]
     pub overrides: Vec<String>,
@@ -295,7 +223,7 @@ pub struct RunArgs {
 #[command(
     after_help = "The job's folder or TOML file can replace the flags: `elastic status job.toml`."
 )]
-pub struct StatusArgs {
+pub(crate) struct StatusArgs {
     /// The job.
     #[command(flatten)]
     pub target: Target,
@@ -310,7 +238,7 @@ pub struct StatusArgs {
 
 /// Arguments of `elastic events`.
 #[derive(Clone, Debug, Args)]
-pub struct EventsArgs {
+pub(crate) struct EventsArgs {
     /// The job.
     #[command(flatten)]
     pub target: Target,
@@ -321,7 +249,7 @@ pub struct EventsArgs {
 
 /// Arguments of `elastic drain`.
 #[derive(Clone, Debug, Args)]
-pub struct DrainArgs {
+pub(crate) struct DrainArgs {
     /// Name of the node to remove.
     #[arg(value_parser = |name: &str| NodeId::new(name))]
     pub node: NodeId,
@@ -332,7 +260,7 @@ pub struct DrainArgs {
 
 /// Arguments of `elastic stop`.
 #[derive(Clone, Debug, Args)]
-pub struct StopArgs {
+pub(crate) struct StopArgs {
     /// The job.
     #[command(flatten)]
     pub target: Target,
@@ -340,7 +268,7 @@ pub struct StopArgs {
 
 /// Which job a command means.
 #[derive(Clone, Debug, Args)]
-pub struct Target {
+pub(crate) struct Target {
     /// The output folder (job.dump_folder) of one of the job's nodes on this machine.
     #[arg(long, value_name = "DIR", default_value = "./outputs", env = "ELASTIC_DUMP_FOLDER")]
     #[arg(aliases = ["out_dir", "out-dir", "job.dump_folder"])]
@@ -350,7 +278,7 @@ pub struct Target {
 /// Configuration files.
 #[derive(Debug, Subcommand)]
 #[non_exhaustive]
-pub enum ConfigCommand {
+pub(crate) enum ConfigCommand {
     /// Print an Accelerate or LitGPT file or a torchtitan 0.4.0 recipe as TOML, and list what was
     /// not carried over.
     #[command(after_help = "Example:\n  elastic config import default_config.yaml > job.toml")]
@@ -362,7 +290,7 @@ pub enum ConfigCommand {
 
 /// Join tokens.
 #[derive(Debug, Subcommand)]
-pub enum TokenCommand {
+pub(crate) enum TokenCommand {
     /// Create a join token and print it.
     Create {
         /// Lifetime of the token, such as 30m or 12h. By default it never expires.
@@ -389,8 +317,8 @@ pub enum TokenCommand {
 }
 
 /// Datasets.
-#[derive(Debug, Subcommand)]
-pub enum DataCommand {
+#[derive(Subcommand)]
+pub(crate) enum DataCommand {
     /// Tokenize text into training and validation files.
     #[command(after_help = "Examples:\n  elastic data prepare books/*.txt --out data\n  elastic \
          data prepare c4/ --tokenizer Llama-3.1-8B --out data\n\nFormats are detected by content: \
@@ -401,15 +329,22 @@ pub enum DataCommand {
          deterministic, and the same command resumes after an interruption.\n\nTo see fine-tuning \
          examples, add --print-examples to `elastic finetune` or `elastic run`.")]
     Prepare(PrepareArgs),
+    #[command(hide = true)]
+    Examples(prepare::script::ScriptArgs),
 }
 
 /// Benchmarks.
-#[derive(Debug, Subcommand)]
-pub enum BenchCommand {
+#[derive(Subcommand)]
+pub(crate) enum BenchCommand {
     /// Kill workers and nodes on this machine and measure the recovery time.
     #[command(after_help = "Example:\n  elastic bench recovery --dataset data --rounds \
          5\n\nEvery setting is also a flag, as with `elastic run`.")]
-    Recovery(RecoveryArgs),
+    Recovery {
+        #[command(flatten)]
+        args: Box<RecoveryArgs>,
+        #[command(flatten)]
+        silent: bench::SilentArgs,
+    },
     /// Compare the time of a training step with PyTorch (runs elastic-worker).
     Step(WorkerArgs),
     /// Time the start of a job and the state transfer to a joining rank (runs elastic-worker).
@@ -441,28 +376,21 @@ pub enum BenchCommand {
         after_help = "Example:\n  elastic bench data books/*.txt --tokenizer gpt2 --python .venv/bin/python"
     )]
     Data(BenchDataArgs),
+    /// Measure what each phase of a large job costs one rank (runs elastic-worker).
+    Scale(WorkerArgs),
 }
 
 /// Arguments that go to elastic-worker as they are.
 #[derive(Clone, Debug, Args)]
 #[command(disable_help_flag = true)]
-pub struct WorkerArgs {
+pub(crate) struct WorkerArgs {
     /// See `elastic-worker generate --help` and `elastic-worker bench --help`.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGUMENTS")]
     pub arguments: Vec<String>,
 }
 
 impl RunArgs {
-    /// The configuration: file, then the flags of membership and the arguments
-    /// `--section.key`.
-    ///
-    /// # Errors
-    /// Everything that is wrong, each with its place.
-    pub fn resolve(&self) -> Result<crate::config::Resolved, ConfigError> {
-        crate::config::Resolved::narrow(self.load()?)
-    }
-
-    /// [`Self::resolve`], with the keys that the released type lacks.
+    /// The configuration: the file, then the flags of membership and the arguments `--section.key`.
     pub(crate) fn load(&self) -> Result<Resolved, ConfigError> {
         self.load_with(|_| ())
     }
@@ -488,7 +416,7 @@ impl RunArgs {
 
     /// All that is said about keys of the configuration, as `--section.key`.
     #[must_use]
-    pub fn keys(&self) -> Vec<String> {
+    pub(crate) fn keys(&self) -> Vec<String> {
         let (min, max) = self.nodes.unzip();
         let text = |number: Option<u32>| number.map(|number| number.to_string());
         let flags = [

@@ -8,7 +8,6 @@
 
 mod autograd;
 mod bench;
-mod compat;
 pub mod config;
 pub mod data;
 mod device;

@@ -2,7 +2,7 @@
 
 use std::{fmt::Display, io, path::Path, sync::Arc};
 
-use job::{failure::FailureKind, unstable::JobState};
+use job::unstable::JobState;
 
 /// How an agent ended.
 #[derive(Clone, Debug)]
@@ -13,21 +13,6 @@ pub struct Ended {
     pub state: Option<Arc<JobState>>,
     /// Whether this node spoke for the group at the end: it led, or it held rank 0.
     pub speaks: bool,
-}
-
-/// [`Ended`], and the kind of its cause.
-#[derive(Clone, Debug)]
-pub struct Ending {
-    /// How the agent ended.
-    pub ended: Ended,
-    /// The kind of the cause of an [`Outcome::Fenced`], [`Outcome::Refused`] or [`Outcome::Failed`].
-    pub kind: FailureKind,
-}
-
-impl Ending {
-    pub(crate) fn of_no_kind(ended: Ended) -> Self {
-        Self { ended, kind: FailureKind::Other }
-    }
 }
 
 /// Why an agent ended.

@@ -1,7 +1,7 @@
 //! An agent: the one process of a node that is a member of the control group,
 //! supervises the node's workers, and leads the job when the group elects it.
 //!
-//! [`run`] is the whole agent. Each of its parts uses only those below it in this list:
+//! [`serve`] is the whole agent. Each of its parts uses only those below it in this list:
 //!
 //! - `driver`: the `NodeAgent` actor, which feeds the core and performs its effects
 //! - `joining`: how a node gets into a job
@@ -21,7 +21,6 @@ pub(crate) mod joining;
 pub(crate) mod options;
 pub(crate) mod processes;
 
-pub use crate::compat::agent::{Ended, Ending, Notice, Request, request, run, run_with, serve};
 pub use admin::{AdminError, Response, Status, TokenLine, TokenRequest, WorkerStatus, remote};
 pub use ending::{Error, Outcome, Wish};
 pub use folder::{checkpoints, ledger};
@@ -31,7 +30,6 @@ pub use options::{Options, Proposal, discovery::Script};
 #[doc(hidden)]
 pub mod storage {
     pub use super::folder::storage::{SharedFolder, WriteError, WriteKind};
-    pub use crate::compat::storage::{LeaderResult, Task, TaskResult, Write};
 }
 
 /// Restarts a job that is not running from its checkpoint folder (RES-1, RES-2).

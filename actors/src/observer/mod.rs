@@ -16,8 +16,8 @@ use std::{
 
 use appender::{Appender, LogFile};
 use job::{
-    Era, NodeId, Step, failure::FailureKind, incident::LastStep, message::Broken, plan::Timestamp,
-    report::Progress, unstable::Event,
+    Era, NodeId, Step, failure::FailureKind, incident::LastStep, plan::Timestamp, report::Progress,
+    unstable::Broken, unstable::Event,
 };
 use serde::Serialize;
 

@@ -11,7 +11,7 @@ use std::{
 use dcp::unstable::LoadCheck;
 use job::{
     Step, Token,
-    failure::{FailureKind, legacy},
+    failure::FailureKind,
     health::Health,
     pipeline::Action,
     plan::{Plan, Purpose, Restore},
@@ -110,7 +110,7 @@ impl DeviceThread {
             let mut device = None;
             let served = catch_unwind(AssertUnwindSafe(|| match self.build(factory) {
                 Ok(built) => device.insert(built).serve(),
-                Err(why) => driver.handle(Input::Failed(legacy::build_error(&why), why)),
+                Err(super::BuildError { kind, why }) => driver.handle(Input::Failed(kind, why)),
             }));
             if let Err(panic) = served {
                 let text = panic.downcast_ref::<String>().map(String::as_str);
@@ -123,7 +123,7 @@ impl DeviceThread {
         Ok(())
     }
 
-    fn build(self, factory: impl Factory) -> Result<Device, String> {
+    fn build(self, factory: impl Factory) -> Result<Device, super::BuildError> {
         crate::breakpoint::pass(job::activity::Phase::Starting);
         // The agent has checked the folder, and a worker must be able to start during an outage.
         dcp::storage::outlast_outages();
@@ -144,8 +144,6 @@ impl DeviceThread {
         if let Some(check) = trainer.kernel_check() {
             self.driver.report(FromWorker::KernelsChecked(check));
         }
-        self.driver.report(FromWorker::ProbesLinks);
-        self.driver.report(FromWorker::ChecksLoads);
         self.driver.handle(Input::Built(settings, self.address));
         Ok(Device {
             links,
@@ -495,7 +493,7 @@ impl Device {
     fn failure(&mut self, error: TrainerError) -> Input {
         let failure = match error {
             TrainerError::Fatal(why) => {
-                let kind = self.trainer.failure_kind(&why);
+                let kind = self.trainer.failure_kind();
                 // A script's own bug can trip an assertion, and would do so in every new process.
                 let is_bug = |fault: &GpuFault| fault.is_assertion && kind == FailureKind::Script;
                 if let Some(fault) = GpuFault::find().filter(|fault| !is_bug(fault)) {
@@ -536,7 +534,13 @@ impl Device {
             _ => None,
         };
         let late = last.iter().find_map(missing).filter(|_| self.thread.driver.is_aborted());
+        let blamed = match error {
+            collective::Error::PeerLost { rank, .. } => std::slice::from_ref(rank),
+            collective::Error::Deadline { waiting_for, .. } => waiting_for,
+            _ => &[],
+        };
         Failure::Collective {
+            blamed: blamed.iter().map(|rank| *rank as u32).collect(),
             peer: error.peer().or(late).map(|peer| peer as u32),
             reason: error.to_string(),
             operations: last.iter().map(ToString::to_string).collect(),

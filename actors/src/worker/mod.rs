@@ -44,9 +44,6 @@ pub const AGENT_FD: &str = "ELASTIC_AGENT_FD";
 /// notices its death (LS-4).
 pub const LIFELINE_FD: &str = "ELASTIC_LIFELINE_FD";
 
-/// Exit code of a worker of an earlier release whose lease had expired.
-pub const FENCED: i32 = 4;
-
 /// Exit code of a worker whose GPU did not let go of an old generation.
 pub const STUCK: i32 = 5;
 
@@ -96,7 +93,22 @@ pub trait Factory: Send + 'static {
     ///
     /// # Errors
     /// One line for the user: which setting or file is wrong and what to do.
-    fn build(self, start: &Start) -> Result<(Box<dyn Trainer>, Settings), String>;
+    fn build(self, start: &Start) -> Result<(Box<dyn Trainer>, Settings), BuildError>;
+}
+
+/// Why a [`Factory`] has made no trainer.
+#[derive(Debug)]
+pub struct BuildError {
+    /// It decides whether the job fails or only this node.
+    pub kind: FailureKind,
+    /// The error, for the user.
+    pub why: String,
+}
+
+impl From<String> for BuildError {
+    fn from(why: String) -> Self {
+        Self { kind: FailureKind::Other, why }
+    }
 }
 
 /// Runs a worker until its agent ends it. The agent's end of the socket pair is

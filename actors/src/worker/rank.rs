@@ -14,7 +14,7 @@ use job::{
     Era, Generation,
     activity::Activity,
     failure::FailureKind,
-    unstable::{Assignment, FromWorker, ToWorker},
+    unstable::{FromWorker, ToWorker},
 };
 use job_types::place;
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
@@ -91,6 +91,7 @@ async fn run(
     stream.set_nonblocking(true)?;
     let stream = tokio::net::UnixStream::from_std(stream)?;
     let (mut to_agent, mut from_agent) = pipe::split::<FromWorker, ToWorker>(stream);
+    to_agent.greet().await?;
     tokio::spawn(async move {
         while let Some(report) = outbox.recv().await {
             if to_agent.send(report).await.is_err() {
@@ -98,7 +99,12 @@ async fn run(
             }
         }
     });
-    let first = from_agent.receive().await.map_err(|error| format!("{OTHER_BUILD}: {error}"))?;
+    let first = from_agent.receive().await;
+    if first.is_err() {
+        // The agent may be about to refuse this worker, with a better reason than its exit.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    let first = first.map_err(|error| format!("{OTHER_BUILD}: {error}"))?;
     let (start, tensors, beat) =
         first.and_then(start_of).ok_or("the agent's first message is not a start")?;
     place::change(|place| place.node = Some(start.node.clone()));
@@ -201,7 +207,7 @@ impl Actor for Rank {
     ) -> Result<(), ActorProcessingErr> {
         match message {
             Message::Agent(message) => {
-                if let ToWorker::Plan(Assignment { plan, rank, .. }) = &message {
+                if let ToWorker::Plan { plan, rank } = &message {
                     place::change(|place| {
                         (place.generation, place.rank) = (Some(plan.generation), *rank)
                     });

@@ -7,7 +7,7 @@ use dcp::{ShardIndex, staging};
 use job::{
     Step, Token,
     explosion::Rise,
-    failure::{FailureKind, legacy},
+    failure::FailureKind,
     health::Health,
     pipeline::Action,
     plan::{Plan, Shard, Source},
@@ -236,22 +236,10 @@ pub trait Trainer {
         Ok(())
     }
 
-    /// Whether the [`TrainerError::Fatal`] that was just returned came from reading or recording
-    /// samples, and left the state intact. The node then hands that state over before it exits.
-    #[deprecated(note = "return `FailureKind::Data` from `failure_kind`")]
-    fn failed_on_data(&self) -> bool {
-        false
-    }
-
-    /// The kind of the [`TrainerError::Fatal`] that was just returned, with the text `message`.
-    /// It is called once for each, and decides whether the job fails or only this node.
-    ///
-    /// Override it, and record the kind where the error arises. The default is for trainers that
-    /// name no kinds: it asks `failed_on_data`, and then looks for known phrases in the text.
-    fn failure_kind(&mut self, message: &str) -> FailureKind {
-        #[expect(deprecated, reason = "older trainers implement it")]
-        let on_data = self.failed_on_data();
-        if on_data { FailureKind::Data } else { legacy::fatal_error(message) }
+    /// The kind of the [`TrainerError::Fatal`] that was just returned. It is called once for each,
+    /// and decides whether the job fails or only this node.
+    fn failure_kind(&mut self) -> FailureKind {
+        FailureKind::Other
     }
 
     /// `Some` if the [`TrainerError::Fatal`] that was just returned is a failed allocation, after
@@ -376,82 +364,5 @@ pub trait Trainer {
     #[doc(hidden)]
     fn final_checksums(&self) -> Option<[String; 2]> {
         None
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use job::{divergence::Divergence, report::SCRIPT_FAILED};
-
-    use super::*;
-
-    /// A test double of a trainer that predates `failure_kind`.
-    struct TextOnly {
-        on_data: bool,
-    }
-
-    type Mesh<'a> = &'a mut dyn Communicator;
-    type Abort<'a> = &'a dyn Fn() -> bool;
-    type Fallible<T> = Result<T, TrainerError>;
-
-    impl Trainer for TextOnly {
-        fn failed_on_data(&self) -> bool {
-            self.on_data
-        }
-        fn position(&self) -> Option<Step> {
-            None
-        }
-        fn shard(&self) -> Shard {
-            Shard::WHOLE
-        }
-        fn initialize(&mut self) -> Result<(), TrainerError> {
-            unreachable!()
-        }
-        fn enter(&mut self, _: Token, _: u32, _: u32, _: &Shares) -> Result<(), TrainerError> {
-            unreachable!()
-        }
-        fn prepare(
-            &mut self,
-            _: Mesh<'_>,
-            _: Abort<'_>,
-            _: Instant,
-        ) -> Result<Vec<u8>, TrainerError> {
-            unreachable!()
-        }
-        fn tally(&self, _: &[Vec<u8>]) -> Result<Vec<u8>, TrainerError> {
-            unreachable!()
-        }
-        fn apply(&mut self, _: &[u8]) -> Result<Applied, TrainerError> {
-            unreachable!()
-        }
-        fn discard(&mut self) {}
-        fn sync(&mut self, _: Mesh<'_>, _: &[Source], _: &[u32], _: Instant) -> Fallible<()> {
-            unreachable!()
-        }
-        fn load(&mut self, _: &Path) -> Result<Step, TrainerError> {
-            unreachable!()
-        }
-        fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, TrainerError> {
-            unreachable!()
-        }
-        fn validate(&mut self, _: Mesh<'_>, _: Abort<'_>, _: Instant) -> Fallible<Option<f64>> {
-            unreachable!()
-        }
-        fn finish(&mut self, _: Mesh<'_>, _: Abort<'_>, _: Instant) -> Fallible<FinalReport> {
-            unreachable!()
-        }
-    }
-
-    #[test]
-    fn a_trainer_that_names_no_kinds_keeps_its_meaning() {
-        let kind = |on_data, text: &str| TextOnly { on_data }.failure_kind(text);
-        let divergence = Divergence { first: Step(3), last: Step(9) };
-        assert_eq!(
-            kind(false, &format!("{divergence}. Advice")),
-            FailureKind::Diverged(divergence)
-        );
-        assert_eq!(kind(false, &format!("{SCRIPT_FAILED} twice")), FailureKind::Script);
-        assert_eq!(kind(false, "no such file"), FailureKind::Other);
-        assert_eq!(kind(true, "no such file"), FailureKind::Data);
     }
 }

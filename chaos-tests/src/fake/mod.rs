@@ -73,7 +73,10 @@ pub const AFTER_SAVE: &str = "ELASTIC_FAKE_AFTER_SAVE";
 pub struct FakeFactory;
 
 impl Factory for FakeFactory {
-    fn build(self, start: &Start) -> Result<(Box<dyn Trainer>, Settings), String> {
+    fn build(
+        self,
+        start: &Start,
+    ) -> Result<(Box<dyn Trainer>, Settings), actors::worker::BuildError> {
         let config: Config = serde_json::from_str(&start.config)
             .map_err(|error| format!("the job's configuration does not fit: {error}"))?;
         if config.sharding() != Sharding::Replicated {

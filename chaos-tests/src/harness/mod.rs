@@ -40,8 +40,6 @@ pub use fault::Fault;
 pub use fleet::{Fleet, PACE_FILE};
 pub use pacer::Pacer;
 pub use patience::Patience;
-#[expect(deprecated, reason = "kept for existing callers")]
-pub use programs::release;
 pub use programs::{code_and_output, dataset, elastic, elastic_behind, program, programs};
 
 /// What is trained, and with what.

@@ -25,13 +25,6 @@ pub fn programs() -> PathBuf {
     })
 }
 
-/// The former name of [`programs`].
-#[must_use]
-#[deprecated = "use `program` or `programs`"]
-pub fn release() -> PathBuf {
-    programs()
-}
-
 /// A program of the workspace. `cargo test` does not rebuild those of other packages.
 ///
 /// # Panics

@@ -56,7 +56,7 @@ fn div_1_a_diverged_job_fails_and_keeps_a_healthy_checkpoint() {
 }
 
 /// The first eviction or job failure after all trainers have returned this error, and its kind.
-fn outcome(kind: Option<FailureKind>, why: &str) -> (&'static str, Option<FailureKind>) {
+fn outcome(kind: FailureKind, why: &str) -> (&'static str, Option<FailureKind>) {
     let mut world = world(0, &mut Random::new(0));
     world.fail_from(Step(9), kind, why);
     loop {
@@ -75,19 +75,17 @@ fn outcome(kind: Option<FailureKind>, why: &str) -> (&'static str, Option<Failur
 }
 
 #[test]
-fn div_1_the_kind_of_an_error_decides_and_its_text_only_without_one() {
+fn div_1_the_kind_of_an_error_decides_and_its_text_does_not() {
     use FailureKind::{Diverged, Other, Script};
     let divergence = Divergence { first: Step(7), last: Step(9) };
     let text = divergence.to_string();
     for kind in [Diverged(divergence), Script] {
-        assert_eq!(outcome(Some(kind), "reworded"), ("the job fails", Some(kind)));
+        assert_eq!(outcome(kind, "reworded"), ("the job fails", Some(kind)));
     }
-    assert_eq!(outcome(Some(Script), &text), ("the job fails", Some(Script)));
+    assert_eq!(outcome(Script, &text), ("the job fails", Some(Script)));
     for lookalike in [&text, "the script failed", "quarantined"] {
-        assert_eq!(outcome(Some(Other), lookalike), ("a node is evicted", Some(Other)));
+        assert_eq!(outcome(Other, lookalike), ("a node is evicted", Some(Other)));
     }
-    assert_eq!(outcome(None, &text), ("the job fails", Some(Diverged(divergence))));
-    assert_eq!(outcome(None, "no memory"), ("a node is evicted", Some(Other)));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use job::{
     activity::Phase,
-    estimate::{GpuOptions, Run},
+    estimate::{Estimator, GpuOptions},
     mesh::Parallel,
     model::{Footprint, find},
     spec::Sharding,
@@ -23,10 +23,10 @@ use crate::{
 };
 
 /// On nodes with so many `ranks`.
-pub(crate) fn llama_8b(sharding: Sharding, ranks: u32) -> Run {
+pub(crate) fn llama_8b(sharding: Sharding, ranks: u32) -> Estimator {
     let outline = find("llama3", "8B").expect("a flavor").outline().expect("a model");
     let (schedule, deal, recompute) = Default::default();
-    Run {
+    Estimator {
         model: Footprint::of(&outline),
         seq_len: 16,
         local_batch: 1,
@@ -39,6 +39,7 @@ pub(crate) fn llama_8b(sharding: Sharding, ranks: u32) -> Run {
         recompute,
         reshards: true,
         node: ranks,
+        bfloat16_sums: false,
     }
 }
 

@@ -1,7 +1,7 @@
 //! Fault injection into real jobs on one machine: the library of `elastic chaos` and of this
 //! project's system tests.
 //!
-//! [`Experiment::run`] runs a job under a [`Scenario`], runs it again without faults, and checks
+//! [`run`] runs a job under a [`Scenario`], runs it again without faults, and checks
 //! the guarantees. Tests and benchmarks that need finer control use its parts: [`Group`] launches
 //! a job, kills a victim and waits for the recovery, [`Nodes`] supervises agents, [`Cluster`] finds
 //! and kills their processes, [`proxy`] is the network between them, and [`History`] reads what
@@ -9,7 +9,6 @@
 
 mod checks;
 mod cluster;
-mod compat;
 mod disk;
 mod experiment;
 mod goodput;
@@ -33,11 +32,6 @@ pub mod trace;
 
 pub use checks::{Check, Verdict};
 pub use cluster::{Cluster, Target};
-pub use compat::{
-    experiment::{Injected, Outcome, shrink, shrink_ext},
-    scenario::Scenario,
-    scenario_ext::ScenarioExt,
-};
 pub use experiment::{Error, Experiment};
 pub use group::{Group, Victim};
 pub use nodes::{Commands, Nodes, Place};
@@ -45,6 +39,7 @@ pub use process::{Process, Role, processes, send};
 pub use random::{Random, SEED};
 pub use record::{Event, History, Line, wall_clock};
 pub use resources::{Resources, Sockets, shared_memory};
+pub use scenario::schedule::Scenario;
 
 /// Not a stable interface: see `job::unstable`.
 #[doc(hidden)]

@@ -8,10 +8,6 @@ use std::{fmt, str::FromStr, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::compat::{
-    scenario::{Fault, Kind, Phase, Scenario},
-    scenario_ext::{FaultExt, KindExt, PhaseExt, ScenarioExt},
-};
 use crate::nodes::{node_index, node_name};
 
 /// The most nodes of a run on one machine.

@@ -24,6 +24,8 @@ pub enum Exit {
     /// The group went on without this node, which had been silent or could not
     /// work; started again, it rejoins. The value is `EX_PROTOCOL`.
     Fenced = 76,
+    /// This node cannot take part, but the job can go on. The value is `EX_NOPERM`.
+    NodeUnfit = 77,
     /// The job was stopped before its end, by SIGINT, SIGTERM or `elastic stop`;
     /// started again, it goes on.
     Interrupted = 130,
@@ -42,11 +44,14 @@ Exit codes:
   77   this node cannot take part, but the job can go on; replace or repair the machine
   130  the job was stopped (SIGINT, SIGTERM, elastic stop); restart it to resume";
 
-/// What the functions that return an [`Exit`] report where the command exits with 77.
-#[deprecated(note = "it no longer changes the exit code of the process: use `Exit::DoNotRequeue`")]
-#[must_use]
-pub fn node_unfit() -> Exit {
-    Exit::DoNotRequeue
+impl Exit {
+    /// What a node's exit `code` means. `None` if the node has crashed.
+    #[must_use]
+    pub fn of_node(code: i32) -> Option<Self> {
+        use Exit::{DoNotRequeue, Failed, Fenced, Finished, Interrupted, Left, NodeUnfit, Usage};
+        let exits = [Finished, Failed, Usage, DoNotRequeue, Left, Fenced, NodeUnfit, Interrupted];
+        exits.into_iter().find(|exit| *exit as i32 == code)
+    }
 }
 
 impl From<Exit> for ExitCode {

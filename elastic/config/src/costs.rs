@@ -2,11 +2,11 @@
 
 use anyhow::{Result, bail};
 use job::{
-    estimate::{GpuOptions, Run},
+    estimate::{Estimator, GpuOptions},
     mesh::Mesh,
     model::{BaseFormat, Declaration, Float8Recipe},
     spec::Sharding,
-    unstable::cost::{Costs, Estimator, Kernels, Machine, Model, ScriptMemory},
+    unstable::cost::{Costs, Kernels, Machine, Model, ScriptMemory},
 };
 
 use super::{
@@ -55,7 +55,7 @@ impl Config {
         })
     }
 
-    fn common_model(&self, run: Run) -> Model {
+    fn common_model(&self, run: Estimator) -> Model {
         let has_copies = self.elastic.peer_copies != PeerCopies::Off;
         Model {
             gpu: self.uses_gpus().then(|| self.gpu_options()),
@@ -64,7 +64,7 @@ impl Config {
             max_copies: if has_copies { self.elastic.max_peer_copies } else { 0 },
             requires_copies: self.elastic.peer_copies == PeerCopies::On,
             checkpoints: self.checkpoint.enable,
-            ..Model::new(Estimator { bfloat16_sums: self.sums_in_bfloat16(), ..run.into() })
+            ..Model::new(Estimator { bfloat16_sums: self.sums_in_bfloat16(), ..run })
         }
     }
 

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result};
 use job::{
     NodeId,
-    estimate::{Rates, Run},
+    estimate::{Estimator, Rates},
     mesh::Mesh,
     peers::{Host, Policy},
     recompute::Recompute,
@@ -30,9 +30,9 @@ pub(super) const BFLOAT16_SM: u32 = 80;
 pub struct RankPlan {
     /// The rank's machine, and its capacity for peer copies.
     pub host: Host,
-    /// The trained weights' costs. The cost model may choose [`Run::reshards`] and
-    /// [`Run::recompute`].
-    pub run: Run,
+    /// The trained weights' costs. The cost model may choose [`Estimator::reshards`] and
+    /// [`Estimator::recompute`].
+    pub run: Estimator,
     /// The most micro-batches in a round, and the bytes that it may take for them.
     pub round: (u32, u64),
     /// The bytes of its device that an uneven workload may take.
@@ -168,11 +168,11 @@ impl Config {
         let available = machine.usable(own.gpu_bytes, host);
         Ok(RankPlan {
             host: own.host(capacity.map_or(0, |(_, capacity)| *capacity)),
-            run: Run {
+            run: Estimator {
                 reshards: found.reshards,
                 recompute: if found.recomputes { self.recompute() } else { Recompute::Never },
                 node: machine.ranks,
-                ..costs.model.run.clone().into_released()
+                ..costs.model.run.clone()
             },
             round: (costs.model.max_round, found.round_budget),
             spare: (available - HEADROOM * found.memory.total()) as u64,

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use job::{
-    estimate::Run,
+    estimate::Estimator,
     mesh::{Mesh, Parallel},
     pipeline::Schedule,
     recompute::Recompute,
@@ -89,10 +89,10 @@ impl Config {
     ///
     /// # Errors
     /// As of [`Self::footprint`].
-    pub fn cost(&self, mesh: Mesh) -> Result<Run> {
+    pub fn cost(&self, mesh: Mesh) -> Result<Estimator> {
         let (training, keys) = (&self.training, &self.parallelism);
         let parallel = self.parallel();
-        Ok(Run {
+        Ok(Estimator {
             model: self.spread(self.footprint()?, self.outline().ok().as_ref()),
             seq_len: training.seq_len,
             local_batch: self.micro_batch_size(),
@@ -112,6 +112,7 @@ impl Config {
                 Reshard::Never => false,
             },
             node: self.elastic.nproc_per_node,
+            bfloat16_sums: false,
         })
     }
 }

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, anyhow};
 use job::{
-    estimate::{Rates, Run},
+    estimate::{Estimator, Rates},
     model::{Elements, Facts, Footprint},
     unstable::cost::{Activations, Frozen, ScriptMemory, UnitBytes},
 };
@@ -85,7 +85,7 @@ impl ScriptSizes {
     }
 
     /// The trained and the frozen weights as models of a root and equal blocks, without activations.
-    pub(super) fn runs(&self, config: &Config) -> (Run, Option<Frozen>) {
+    pub(super) fn runs(&self, config: &Config) -> (Estimator, Option<Frozen>) {
         let layers = self.units.max(2) as usize - 1;
         let run = |bytes: u64, root: u64, compute_bytes: u32| {
             let [parameters, root] =
@@ -95,7 +95,7 @@ impl ScriptSizes {
                 .map(|copied| Elements { copied, divided: 0 });
             let (ends, schedule, deal, recompute) = Default::default();
             let facts = Facts { dim: 1, ..Facts::default() };
-            Run {
+            Estimator {
                 model: Footprint { parameters, layers, embedding, block, head, ends, facts },
                 seq_len: 1,
                 local_batch: 1,
@@ -108,6 +108,7 @@ impl ScriptSizes {
                 recompute,
                 reshards: true,
                 node: config.elastic.nproc_per_node,
+                bfloat16_sums: false,
             }
         };
         let element_bytes = (self.gradients / self.trained.max(1)).clamp(1, 8) as u32;
@@ -117,7 +118,7 @@ impl ScriptSizes {
         // Weights without gradients are frozen. They count as 4-byte words, whatever their dtype.
         let frozen = (frozen > 0).then(|| run(frozen, frozen_root, 4));
         let trained = run(self.gradients, root_gradients, element_bytes);
-        (trained, frozen.map(|run| Frozen { run: run.into(), dequantized: 0.0 }))
+        (trained, frozen.map(|run| Frozen { run, dequantized: 0.0 }))
     }
 
     /// The bytes of the frozen weights, if they are most of a checkpoint.

@@ -51,19 +51,6 @@ choices!(Algorithm {
     Algorithm::Muon = "Muon",
 });
 
-impl From<OptimizerName> for Algorithm {
-    fn from(name: OptimizerName) -> Self {
-        Self::from_value(&name.to_value()).unwrap_or(Self::AdamW)
-    }
-}
-
-/// A newer optimizer becomes the default, like every setting that the released interface lacks.
-impl From<Algorithm> for OptimizerName {
-    fn from(name: Algorithm) -> Self {
-        Self::from_value(&name.to_value()).unwrap_or(Self::AdamW)
-    }
-}
-
 /// The factor on Muon's learning rate for a matrix of A rows and B columns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -74,22 +61,6 @@ pub enum AdjustLr {
     Original,
 }
 choices!(AdjustLr { AdjustLr::MatchRmsAdamW = "match_rms_adamw", AdjustLr::Original = "original" });
-
-/// The optimizers of the released interface.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OptimizerName {
-    /// Adam with decoupled weight decay.
-    AdamW,
-    /// Adam with weight decay as a part of the gradient.
-    Adam,
-    /// Stochastic gradient descent, with momentum or without.
-    Sgd,
-}
-choices!(OptimizerName {
-    OptimizerName::AdamW = "AdamW",
-    OptimizerName::Adam = "Adam",
-    OptimizerName::Sgd = "SGD",
-});
 
 /// Shapes of the decay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -443,13 +414,6 @@ pub enum Reduction {
     Fast,
 }
 choices!(Reduction { Reduction::Ordered = "ordered" | "tree", Reduction::Fast = "fast" });
-
-impl Reduction {
-    /// The former name of [`Self::Ordered`].
-    #[deprecated(note = "use `Reduction::Ordered`")]
-    #[expect(non_upper_case_globals, reason = "it replaces a variant")]
-    pub const Tree: Self = Self::Ordered;
-}
 
 /// Ways of tensors between ranks of one machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

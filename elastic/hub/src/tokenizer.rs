@@ -4,7 +4,6 @@
 //! A dataset folder keeps the tokenizer that it was made with, so that whoever
 //! trains on it can also speak.
 
-mod compat;
 mod encoder;
 mod special;
 #[doc(hidden)]

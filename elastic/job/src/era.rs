@@ -265,6 +265,7 @@ pub(crate) struct Origin {
 /// leaves too few nodes, they hold their state and wait.
 #[must_use]
 pub fn empty_plan(era: Era, at: Timestamp) -> Plan {
+    const REASON: &str = "the quorum was lost";
     Plan {
         era,
         generation: Generation(0),
@@ -273,7 +274,11 @@ pub fn empty_plan(era: Era, at: Timestamp) -> Plan {
         key: [0; 32],
         stop: Stop::Now,
         purpose: Purpose::Train,
-        reason: "the quorum was lost".into(),
+        reason: REASON.into(),
+        brief: REASON.into(),
+        cause: None,
+        shards: None,
+        is_excused: false,
         failure: true,
         reached: Step(0),
         last_step: at,

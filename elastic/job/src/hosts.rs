@@ -15,8 +15,8 @@ use crate::{
     Era, Generation, NodeId, Step,
     failure::FailureKind,
     plan::{Shard, Timestamp},
-    report::NodeReport,
     state::Standing,
+    unstable::Heartbeat,
     unstable::{Event, JobState},
 };
 
@@ -43,7 +43,7 @@ pub enum Cause {
     Unchecked,
     /// It failed its health check.
     Unhealthy,
-    /// The same as [`Self::Unhealthy`]. Only the states of older releases hold it.
+    /// The same as [`Self::Unhealthy`]. It is only read from stored states.
     UnhealthyWithOthers,
     /// Its workers keep crashing or hanging.
     Failures,
@@ -70,15 +70,8 @@ impl Cause {
     }
 }
 
-impl Exclusion {
-    /// Whether the exclusion ends by itself when the health check passes.
-    #[must_use]
-    pub fn is_temporary(&self) -> bool {
-        self.cause.is_temporary() && !self.is_legacy_gpu_fault()
-    }
-}
-
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct Exclusion {
     pub cause: Cause,
     pub reason: String,
@@ -147,7 +140,7 @@ impl JobState {
     /// Whether a report comes from the replacement of a quarantined node. A reboot does not repair
     /// a machine that computes wrong results, so the store must be new as well (SDC-1). That
     /// cannot be told for a quarantine from an earlier era, since each era has new stores.
-    pub(crate) fn replaces_quarantined(&self, report: &NodeReport, machine: MachineId) -> bool {
+    pub(crate) fn replaces_quarantined(&self, report: &Heartbeat, machine: MachineId) -> bool {
         let name = &report.node;
         let Some(node) = self.nodes.get(name) else { return false };
         let is_of_this_era = node.incarnation.0 > 0;
@@ -236,7 +229,7 @@ impl JobState {
             HostChange::Failed { .. } => None,
             HostChange::Exclude(exclusion) => self.exclude(node, exclusion),
             HostChange::PassedCheck { at } => {
-                self.exclusions().get(&node).filter(|known| known.is_temporary())?;
+                self.exclusions().get(&node).filter(|known| known.cause.is_temporary())?;
                 self.hosts.excluded.remove(&node);
                 Some(vec![Event::NodeReadmitted { node, at }])
             }
@@ -265,7 +258,7 @@ impl JobState {
             && let Some(known) = self.nodes.get_mut(&node)
         {
             known.standing = Standing::Gone("readmitted after a quarantine".into());
-            known.removal = None;
+            known.removal = Some((known.incarnation, FailureKind::Other));
         }
         self.forget_worker_failures(&node);
         let hosts = &mut self.hosts;

@@ -6,16 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Generation, NodeId, Step, plan::Timestamp, report::ResumeTiming};
 
-mod churn;
-mod history;
+pub(crate) mod churn;
+pub(crate) mod history;
 pub(crate) mod pause;
 mod redone;
 #[cfg(test)]
 mod tests;
 pub(crate) mod timeline;
 
-pub use crate::compat::incidents::Incidents;
-pub(crate) use history::Totals;
 pub use history::{History, LastStep};
 pub(crate) use timeline::Doing;
 
@@ -77,6 +75,7 @@ impl Accounting {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Incident {
     /// Why, for people.
+    #[serde(deserialize_with = "crate::stored::incident_cause")]
     pub cause: String,
     /// Whether something was lost (not a join or a leave).
     pub failure: bool,
@@ -133,6 +132,12 @@ impl Incident {
             sealed: None,
             resumed: None,
             timing: ResumeTiming::default(),
+        }
+    }
+
+    fn add_cause(&mut self, cause: &str) {
+        if !self.cause.ends_with(cause) {
+            self.cause = format!("{}, then {cause}", self.cause);
         }
     }
 

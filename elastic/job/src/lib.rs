@@ -43,102 +43,11 @@
 //! [`tokens`] the dataset's files.
 //!
 //! Why something ended is a [`failure::FailureKind`].
-//!
-//! # The stable API
-//!
-//! [`state::JobState`], [`command`], [`message`], [`planner::View`] and [`planner::decide`] are
-//! frozen, for programs that use this crate. They convert to the types above, and the product does
-//! not run on them. Here a node's first heartbeat makes it a member:
-//!
-//! ```
-//! use std::{collections::BTreeMap, time::Duration};
-//! use job::{
-//!     Era, JobId, NodeId, Step, StoreId,
-//!     plan::Timestamp,
-//!     planner::{self, Heard, Limits, View},
-//!     report::NodeReport,
-//!     spec::{JobSpec, Sharding},
-//!     state::JobState,
-//! };
-//!
-//! let spec = JobSpec {
-//!     job: JobId(uuid::Uuid::nil()),
-//!     config: String::new(),
-//!     config_digest: [0; 32],
-//!     min_nodes: 1,
-//!     max_nodes: 8,
-//!     micro_batches: Some(8),
-//!     total_steps: Step(1000),
-//!     sharding: Sharding::Replicated,
-//!     parallel: Default::default(),
-//!     max_failures: 10,
-//!     max_preemptions: 1_000,
-//!     exact: true,
-//!     checkpoints: true,
-//!     keep_latest_k: 2,
-//!     encrypt_tensors: false,
-//!     authority: String::new(),
-//!     join_secret: String::new(),
-//! };
-//! let mut state = JobState::found(spec, Era(1), Timestamp(0));
-//!
-//! let node = NodeId::new("n1")?;
-//! let report = NodeReport {
-//!     node: node.clone(),
-//!     store: StoreId(uuid::Uuid::nil()),
-//!     boot: 1,
-//!     incarnation: None,
-//!     address: ([127, 0, 0, 1], 4000).into(),
-//!     slots: 1,
-//!     pid: 1,
-//!     leaving: false,
-//!     stop_job: false,
-//!     recorded: Step(0),
-//!     shared: None,
-//!     dead_peers: Vec::new(),
-//!     workers: Vec::new(),
-//! };
-//! let now = Duration::from_secs(1);
-//! let view = View {
-//!     me: node.clone(),
-//!     heard: BTreeMap::from([(node.clone(), Heard { report, at: now })]),
-//!     leader_since: now,
-//!     planned_since: now,
-//!     quiet_since: now,
-//!     evicted_at: now,
-//!     accused_since: None,
-//!     trust: BTreeMap::new(),
-//!     last_step: Timestamp(0),
-//!     verified: BTreeMap::new(),
-//!     voters: None,
-//!     late: false,
-//!     now,
-//!     clock: Timestamp(1_000_000),
-//! };
-//! let limits = Limits {
-//!     suspect: Duration::from_millis(800),
-//!     lease: Duration::from_millis(700),
-//!     seal: Duration::from_millis(2400),
-//!     step: Duration::from_secs(60),
-//!     accusation: Duration::from_millis(300),
-//!     settle: Duration::from_millis(100),
-//!     settle_max: Duration::from_millis(2400),
-//! };
-//!
-//! let decision = planner::decide(&state, &view, &limits, [0; 32]);
-//! for command in decision.commands {
-//!     state.apply(command);
-//! }
-//! assert!(state.nodes[&node].is_live());
-//! assert_eq!(decision.waiting.as_deref(), Some("waiting for nodes: 0 of at least 1 are ready"));
-//! # Ok::<(), job::ids::InvalidNodeId>(())
-//! ```
 
 mod access;
 pub mod activity;
 pub mod admission;
 pub mod clock;
-mod compat;
 mod curve;
 #[allow(missing_docs, reason = "only reachable through `unstable`")]
 mod deadlines;
@@ -172,6 +81,7 @@ mod settings;
 pub mod spec;
 pub mod state;
 pub mod storage;
+pub mod stored;
 pub mod supervised;
 pub mod timeouts;
 pub mod trust;
@@ -190,5 +100,4 @@ pub mod shares {
     pub use job_types::shares::{Shares, TreeNode, cover};
 }
 
-pub use compat::{command, entry, ext, message, witness};
 pub use ids::{Era, Generation, Incarnation, JobId, NodeId, Rank, Step, StoreId, Token, WorkerId};

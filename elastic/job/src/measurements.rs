@@ -2,13 +2,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use layouts::{
-    cost::{Frozen, Model, Node, Retreat, ScriptMemory},
-    estimate::{GpuOptions, Rates, Run},
-};
+use layouts::cost::{Model, Node, Retreat, ScriptMemory};
 use serde::{Deserialize, Serialize};
 
-use crate::{Generation, NodeId, Step, mesh::Mesh, report::Progress, unstable::median};
+use crate::{Generation, Step, mesh::Mesh, report::Progress, unstable::median};
 
 /// The number of recent steps whose median is the typical step.
 const WINDOW: usize = 9;
@@ -23,47 +20,6 @@ pub struct Profile {
     pub within_node: f64,
     /// `elastic.stragglers = "replace"`
     pub replaces_slow_nodes: bool,
-}
-
-/// The [`Profile`] of 0.2.0. Its fields are frozen.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct FirstProfile {
-    run: Run,
-    frozen: Option<Run>,
-    gpu: Option<GpuOptions>,
-    auto: bool,
-    is_script: bool,
-    always_reshards: bool,
-    max_round: u32,
-    max_copies: u32,
-    checkpoints: bool,
-    turn: Option<f64>,
-    gpu_bytes: Option<u64>,
-    host_bytes: u64,
-    machine: String,
-    zone: Option<String>,
-}
-
-impl FirstProfile {
-    /// The profile of a worker on the node `name`.
-    #[must_use]
-    pub fn upgrade(self, name: NodeId) -> Profile {
-        let Self { gpu_bytes, host_bytes, machine, zone, .. } = self;
-        let model = Model {
-            frozen: self.frozen.map(|run| Frozen { run: run.into(), dequantized: 0.0 }),
-            gpu: self.gpu,
-            auto: self.auto,
-            is_script: self.is_script,
-            always_reshards: self.always_reshards,
-            max_round: self.max_round,
-            max_copies: self.max_copies,
-            checkpoints: self.checkpoints,
-            turn: self.turn,
-            ..Model::new(self.run.into())
-        };
-        let node = Node { name, ranks: 1, zone, machine, host_bytes, gpu_bytes };
-        Profile { model, node, within_node: Rates::H100.nvlink, replaces_slow_nodes: false }
-    }
 }
 
 /// A rank has run out of memory, and has left its generation (MEM-1).
@@ -203,6 +159,8 @@ impl Meter {
 pub(crate) mod tests {
     use super::*;
     use crate::{
+        NodeId,
+        estimate::{Estimator, GpuOptions, Rates},
         model::{Footprint, find},
         recompute::Recompute,
         report::Usage,
@@ -213,7 +171,7 @@ pub(crate) mod tests {
     pub(crate) fn llama() -> Model {
         let outline = find("llama3", "8B").unwrap().outline().unwrap();
         let (schedule, deal) = Default::default();
-        let run = Run {
+        let run = Estimator {
             model: Footprint::of(&outline),
             seq_len: 2048,
             local_batch: 1,
@@ -226,9 +184,10 @@ pub(crate) mod tests {
             recompute: Recompute::Every(1),
             reshards: true,
             node: 1,
+            bfloat16_sums: false,
         };
         let (gpu, turn) = (Some(GpuOptions::default()), Some(1.0));
-        Model { gpu, auto: true, always_reshards: true, turn, ..Model::new(run.into()) }
+        Model { gpu, auto: true, always_reshards: true, turn, ..Model::new(run) }
     }
 
     pub(crate) fn profile(model: Model, node: u64, gpu_bytes: Option<u64>) -> Profile {

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Era, Generation, NodeId, Step,
-    compat::reasons::without_layout,
     curve::Curve,
     failure::FailureKind,
     incident::{Doing, LastStep},
@@ -238,11 +237,11 @@ impl Overview {
                 Some(stop_reason(job.stop_cause()).to_owned())
             }
             (_, Condition::Recovering) if seen.reachable.is_none() => {
-                job.churn_warning(seen.now).or(open.map(|open| without_layout(&open.cause)))
+                job.churn_warning(seen.now).or(open.map(|open| open.cause.clone()))
             }
             // The job is resuming. The open incident's cause is the stop, which no longer applies.
             _ if job.stop_cause().is_some() => seen.waiting,
-            _ => seen.waiting.or_else(|| open.map(|open| without_layout(&open.cause))),
+            _ => seen.waiting.or_else(|| open.map(|open| open.cause.clone())),
         };
         overview.set_condition(condition, reason);
         let mark = job.incidents.until();

@@ -5,7 +5,10 @@ use std::net::SocketAddr;
 pub use job_types::shard::{Shard, Source};
 use serde::{Deserialize, Serialize};
 
-use crate::{Era, Generation, Incarnation, NodeId, Step, WorkerId, shares::Shares};
+use crate::{
+    Era, Generation, Incarnation, NodeId, Step, WorkerId, shares::Shares,
+    state::plan_cause::PlanCause,
+};
 
 /// Microseconds since the Unix epoch on the clock of the leader that wrote it:
 /// a record for people, never compared with another host's clock.
@@ -73,8 +76,16 @@ pub struct Plan {
     pub stop: Stop,
     /// What the generation is for.
     pub purpose: Purpose,
-    /// Why it was planned, for people.
+    /// Why it was planned and how its ranks are arranged, for people.
     pub reason: String,
+    /// The reason without the layout.
+    pub brief: String,
+    /// Set if later decisions depend on its cause.
+    pub cause: Option<PlanCause>,
+    /// The shard degree that `sharding = "auto"` has chosen.
+    pub shards: Option<u32>,
+    /// In a proposal: its failure is only a suspicion (GRAY-1). The state counts that and clears it.
+    pub is_excused: bool,
     /// Whether a loss caused it, and so counts against the failure budget.
     pub failure: bool,
     /// The newest step that the leader knows to be applied.

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 use crate::{Generation, NodeId, planner::first_of};
 
 /// The start of the reason for a plan that follows a collective failure without a culprit.
-/// Workers of older releases look for this text.
 pub const UNEXPLAINED: &str = "a tensor connection broke between live ranks";
 
 /// The kind of a [`Probe`] in `events.jsonl`.

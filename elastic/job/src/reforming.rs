@@ -12,8 +12,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Era, NodeId};
 
-pub use crate::compat::state::inherit_history;
-
 /// The cause of the incident with which such an era begins.
 pub const LOST_QUORUM: &str = "lost the quorum";
 
@@ -136,7 +134,8 @@ mod tests {
             Generation, Step,
             plan::Timestamp,
             spec::JobSpec,
-            state::{ChainLink, CheckpointRecord, JobState},
+            state::{ChainLink, CheckpointRecord},
+            unstable::JobState,
         };
 
         let found = |era| JobState::found(JobSpec::plain(), Era(era), Timestamp(0));
@@ -147,7 +146,7 @@ mod tests {
                 (Generation(saved_by), Default::default());
             let record = CheckpointRecord { era: Era(0), generation, stage, files, micro_batches };
             let mut new = found(era).going_on([(Step(5), record)].into());
-            inherit_history(&mut new, &old);
+            new.inherit_history(&old);
             assert_eq!(
                 new.is_official(Era(0), Generation(3), Step(9)),
                 inherits,

@@ -1,4 +1,4 @@
-//! What a node tells the leader, again with every beat until the committed
+//! What a node tells the leader about its workers, again with every beat until the committed
 //! state reflects it: a new leader needs no memory of the old one.
 
 use std::net::SocketAddr;
@@ -6,10 +6,7 @@ use std::net::SocketAddr;
 pub use job_types::finish::{CHECKSUM_TAG, FinalReport};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    Era, Generation, Incarnation, NodeId, Step, StoreId, WorkerId,
-    plan::{Shard, WorkerRef},
-};
+use crate::{Era, Generation, Step, WorkerId, plan::Shard};
 
 /// Position of a rank (ST-1).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -202,51 +199,10 @@ pub struct WorkerReport {
     pub finished: Option<FinalReport>,
 }
 
-/// One node's beat.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct NodeReport {
-    /// The node.
-    pub node: NodeId,
-    /// Its store.
-    pub store: StoreId,
-    /// A random number for this process start, until it has an incarnation.
-    pub boot: u64,
-    /// Its incarnation, once admitted.
-    pub incarnation: Option<Incarnation>,
-    /// Where its control endpoint listens.
-    pub address: SocketAddr,
-    /// Number of device slots.
-    pub slots: u32,
-    /// The agent's process.
-    pub pid: u32,
-    /// It was told to leave (a signal, a notice, `elastic drain`).
-    pub leaving: bool,
-    /// It was told to stop the job (`elastic stop`).
-    pub stop_job: bool,
-    /// The newest step in this node's records, of any process start: what was
-    /// lost when everything died.
-    pub recorded: Step,
-    /// Whether it sees in its checkpoint folder what the leader writes there; none
-    /// before it could know (LG-3).
-    pub shared: Option<bool>,
-    /// Nodes whose connection was reset and whose port refuses (LS-2).
-    pub dead_peers: Vec<(NodeId, u64)>,
-    /// Its workers.
-    pub workers: Vec<WorkerReport>,
-}
-
-impl NodeReport {
-    /// Names one of the node's workers.
-    #[must_use]
-    pub fn worker_ref(&self, worker: WorkerId) -> Option<WorkerRef> {
-        Some(WorkerRef { node: self.node.clone(), incarnation: self.incarnation?, worker })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{codec, command::Event};
+    use crate::{codec, unstable::Event};
 
     #[test]
     fn a_final_report_without_a_loss_reads_back() {

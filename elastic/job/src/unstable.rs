@@ -21,15 +21,14 @@ pub use crate::{
         standby::Standby,
     },
     vocabulary::{
-        AgentMessage, Assignment, Command, Decision, Event, FinalChecksums, Frame, FromWorker,
-        Heartbeat, NewPlan, ReplicatedJob, SaveKey, ToWorker, Upload, UploadPace,
+        AgentMessage, Broken, Command, Decision, Event, FinalChecksums, FromWorker, Heartbeat,
+        ReplicatedJob, SaveKey, ToWorker, Upload, UploadPace,
     },
 };
 
 /// What every report on a job is made of.
 pub mod record {
     pub use crate::{
-        compat::reasons::without_layout,
         curve::{Curve, Point},
         incident::pause::Pause,
         node_time::NodeTime,
@@ -43,12 +42,7 @@ pub mod record {
 pub mod cost {
     pub use layouts::cost::*;
 
-    pub use crate::measurements::{FirstProfile, Measurements, Meter, Profile, Shortage};
-}
-
-/// The encoding of commands in the Raft log.
-pub mod log {
-    pub use crate::compat::log::{Annotated, Stored};
+    pub use crate::measurements::{Measurements, Meter, Profile, Shortage};
 }
 
 /// The rule for starting an era.
@@ -60,6 +54,7 @@ pub mod era {
 pub mod quorum {
     pub use crate::quorum::{
         Action, Exit, Host, Quorum,
+        folder::Sight,
         heartbeat::StorageHeartbeat,
         outage::Circumstances,
         prober::{Prober, is_stall},

@@ -93,7 +93,10 @@ struct ScriptFactory {
 }
 
 impl Factory for ScriptFactory {
-    fn build(self, start: &Start) -> Result<(Box<dyn Trainer>, Settings), String> {
+    fn build(
+        self,
+        start: &Start,
+    ) -> Result<(Box<dyn Trainer>, Settings), actors::worker::BuildError> {
         self.started.send(start.clone()).map_err(|error| error.to_string())?;
         start::for_job(self.replica, start)
     }

@@ -44,13 +44,17 @@ fn new_trainer(replica: Replica, config: Config) -> Result<AnyTrainer> {
 pub(crate) fn for_job(
     replica: Replica,
     start: &Start,
-) -> Result<(Box<dyn Trainer>, Settings), String> {
+) -> Result<(Box<dyn Trainer>, Settings), actors::worker::BuildError> {
     let config: Config = serde_json::from_str(&start.config)
         .map_err(|error| format!("the job's configuration does not fit this worker: {error}"))?;
     config.check_encryption().map_err(describe)?;
     let folder = start.dump_folder.join("nodes").join(start.node.as_str());
     let log = folder.join(format!("worker-{}.log", start.slot));
-    match new_trainer(replica, config).map_err(|why| format!("{why} (see {})", log.display()))? {
+    let trainer = new_trainer(replica, config).map_err(|failure| actors::worker::BuildError {
+        kind: failure.cause.kind,
+        why: format!("{failure} (see {})", log.display()),
+    });
+    match trainer? {
         AnyTrainer::Replicated(mut trainer) => {
             let settings = trainer.join(start, &folder, &log)?;
             Ok((trainer, settings))

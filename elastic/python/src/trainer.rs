@@ -269,7 +269,7 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         self.replica.monitor = Some(monitor);
     }
 
-    fn failure_kind(&mut self, _: &str) -> FailureKind {
+    fn failure_kind(&mut self) -> FailureKind {
         self.cause.kind
     }
 

@@ -5,14 +5,12 @@
 //! self-contained page. Nothing here talks to a job.
 
 mod about;
-mod compat;
 mod journal;
 mod observations;
 mod page;
 mod view;
 
 pub use about::About;
-pub use compat::Events;
 pub use journal::{Journal, latest_history, node_folders};
 pub use page::{html, json, redact};
 pub use view::View;

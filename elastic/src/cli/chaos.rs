@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 use chaos::{
-    scenario::{self, MAX_FAULTS, MAX_NODES, Time},
+    scenario::{MAX_FAULTS, MAX_NODES, Time},
     unstable::Fault,
 };
-use clap::{ArgMatches, Args, Command, FromArgMatches, value_parser};
+use clap::{Args, value_parser};
 use job::unstable::cost::GpuModel;
 
 use super::{Target, quantity};
@@ -41,7 +41,7 @@ faults did not take effect.";
 #[derive(Clone, Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 #[non_exhaustive]
-pub struct ChaosArgs {
+pub(crate) struct ChaosArgs {
     /// TOML configuration file. Without one, every setting has its default.
     #[arg(value_name = "CONFIG")]
     pub config: Option<PathBuf>,
@@ -52,13 +52,10 @@ pub struct ChaosArgs {
     /// Decides the order of faults and their nodes; random by default.
     #[arg(long, value_name = "S")]
     pub seed: Option<u32>,
-    // This field comes before `faults`, because clap removes the value when it fills `faults`.
-    #[command(flatten)]
-    pub(crate) exact_faults: ExactFaults,
     /// Faults to draw from, each KIND or KIND@PHASE, with :TIME for its length. By default, a set
     /// that applies to the job.
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = fault, conflicts_with = "schedule")]
-    pub faults: Vec<scenario::Fault>,
+    pub faults: Vec<Fault>,
     /// Disk and bucket faults to draw from, each KIND or KIND@PHASE, with :TIME for its length.
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = outage, conflicts_with = "schedule")]
     pub(crate) outages: Vec<Fault>,
@@ -103,38 +100,6 @@ pub struct ChaosArgs {
     /// Keys of the configuration, as arguments.
     #[arg(skip)]
     pub overrides: Vec<String>,
-}
-
-/// The value of `--faults`, if the public [`scenario::Fault`], which cannot gain variants, does not
-/// express it. [`ChaosArgs::faults`] then holds the closest public faults.
-#[derive(Clone, Debug)]
-pub(crate) struct ExactFaults(pub(crate) Option<Vec<Fault>>);
-
-impl FromArgMatches for ExactFaults {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let words = matches.get_raw("faults").into_iter().flatten();
-        let faults: Vec<Fault> = words.filter_map(|word| word.to_str()?.parse().ok()).collect();
-        let differs =
-            faults.iter().any(|fault| Fault::from_released(&fault.closest_released()) != *fault);
-        Ok(Self(differs.then_some(faults)))
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        if matches.contains_id("faults") {
-            *self = Self::from_arg_matches(matches)?;
-        }
-        Ok(())
-    }
-}
-
-impl Args for ExactFaults {
-    fn augment_args(command: Command) -> Command {
-        command
-    }
-
-    fn augment_args_for_update(command: Command) -> Command {
-        command
-    }
 }
 
 #[derive(Clone, Debug, Args)]
@@ -197,7 +162,7 @@ pub(crate) struct SimulationArgs {
 /// Arguments of `elastic dashboard`.
 #[derive(Clone, Debug, Args)]
 #[non_exhaustive]
-pub struct DashboardArgs {
+pub(crate) struct DashboardArgs {
     /// The job.
     #[command(flatten)]
     pub target: Target,
@@ -209,7 +174,7 @@ pub struct DashboardArgs {
 /// Arguments of `elastic report`.
 #[derive(Clone, Debug, Args)]
 #[non_exhaustive]
-pub struct ReportArgs {
+pub(crate) struct ReportArgs {
     /// The job.
     #[command(flatten)]
     pub target: Target,
@@ -224,13 +189,13 @@ fn positive(text: &str) -> Result<Time> {
     Ok(time)
 }
 
-fn fault(text: &str) -> Result<scenario::Fault> {
+fn fault(text: &str) -> Result<Fault> {
     let fault = text.parse::<Fault>().map_err(anyhow::Error::msg)?;
     // `check` needs a step or a phase. The schedule adds the real trigger later.
     let mut triggered = fault.clone();
     triggered.step = fault.phase.is_none().then_some(0);
     triggered.check(MAX_NODES).map_err(anyhow::Error::msg)?;
-    Ok(fault.closest_released())
+    Ok(fault)
 }
 
 fn outage(text: &str) -> Result<Fault> {

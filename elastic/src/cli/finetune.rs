@@ -51,7 +51,7 @@ Example:
 #[derive(Clone, Debug, Args)]
 #[command(override_usage = "elastic finetune MODEL --data FILE [FLAGS]", after_help = FLAGS)]
 #[non_exhaustive]
-pub struct FinetuneArgs {
+pub(crate) struct FinetuneArgs {
     /// A model on the Hugging Face Hub, or a folder with one.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "MODEL")]
     pub arguments: Vec<String>,

@@ -1,7 +1,6 @@
 //! `elastic doctor`: checks what a node needs, and says what to do about each problem.
 
 mod cluster;
-mod compat;
 mod fault;
 mod machine;
 mod rendezvous;

@@ -13,10 +13,7 @@ use config::{
     value::Value,
 };
 
-use super::{
-    ExitError, Status, command_line, extended::Extended, join_line, line::Command, parse::parse,
-    print,
-};
+use super::{ExitError, command_line, join_line, line::Command, parse::parse, print};
 use crate::{
     cli::{FinetuneArgs, RunArgs},
     console,
@@ -123,7 +120,7 @@ pub(super) fn instead_of(command: &str) -> Option<String> {
     Some(format!("there is no command `{command}`: {advice}"))
 }
 
-pub(super) fn pretrain(arguments: Vec<String>) -> Result<Status, ExitError> {
+pub(super) fn pretrain(arguments: Vec<String>) -> Result<Exit, ExitError> {
     if arguments == ["list"] {
         print(&String::from_iter(litgpt_names().map(|name| format!("{name}\n"))));
         return Ok(Exit::Finished.into());
@@ -132,7 +129,7 @@ pub(super) fn pretrain(arguments: Vec<String>) -> Result<Status, ExitError> {
 }
 
 /// Runs `elastic finetune`. With `full`, all weights are trained by default.
-pub(super) fn run(args: FinetuneArgs, full: bool) -> Result<Status, ExitError> {
+pub(super) fn run(args: FinetuneArgs, full: bool) -> Result<Exit, ExitError> {
     let flags = Vec::from_iter(full.then(|| ("lora_r".to_owned(), "0".to_owned())));
     run_as(args.arguments, flags, /* finetunes */ true)
 }
@@ -142,7 +139,7 @@ fn run_as(
     arguments: Vec<String>,
     mut flags: Vec<(String, String)>,
     finetunes: bool,
-) -> Result<Status, ExitError> {
+) -> Result<Exit, ExitError> {
     let mut run_line = vec!["elastic".into(), "run".into()];
     let mut arguments = arguments.into_iter().peekable();
     while let Some(argument) = arguments.next() {
@@ -173,7 +170,7 @@ fn run_as(
     let (command, model) =
         if finetunes { ("finetune", "checkpoint_dir") } else { ("pretrain", "model_name") };
     let mut run = match parse(&run_line, &|flag| Some(unknown_flag(command, flag))) {
-        Ok(Extended::New(Command::Run(run))) => run,
+        Ok(Command::Run(run)) => run,
         other => return Ok(other.err().unwrap_or(Exit::Usage).into()),
     };
     // A supervisor leaves the translation, which may need the hub, to its node.
@@ -187,7 +184,7 @@ fn run_as(
              GPUs, pass their number as --devices",
         );
     }
-    let args = &mut run.args;
+    let args = &mut *run;
     // The parser of `run` took the positional model for a configuration file.
     let name = args.config.take().map(|name| name.display().to_string());
     let (typed, keys) = (flags.clone(), join_line::shared(args));
@@ -259,7 +256,7 @@ fn add_keys(run: &mut RunArgs, flags: &[(String, String)], finetunes: bool) -> R
     if !run.print_config {
         keys = automatic;
     } else if automatic != keys {
-        // Programs rely on the printed keys, so those stay as they were released.
+        // Programs rely on the printed keys.
         automatic.retain(|key| !keys.contains(key));
         notes.push(format!(
             "this file has LitGPT's layout. Add {} for the one that the command trains with, which \

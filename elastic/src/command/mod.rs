@@ -7,7 +7,6 @@ mod checkpoint;
 mod completions;
 mod config;
 pub(crate) mod doctor;
-mod extended;
 mod finetune;
 mod generate;
 mod heartbeat;
@@ -33,29 +32,20 @@ mod token;
 mod usage;
 pub mod worker;
 
-use self::{
-    extended::Extended::{New, Released},
-    line::{Bench, Command, Data, Line},
-    parse::command_line,
-};
-use crate::cli::{self, BenchCommand, Cli, DataCommand, WorkerArgs};
+use self::{line::Command, parse::command_line};
+use crate::cli::{BenchCommand, DataCommand, WorkerArgs};
 use crate::exit::Exit;
-pub(crate) use crate::exit_status::{ExitError, Status};
+pub(crate) use crate::exit_error::ExitError;
 use actors::unstable::admin::Request;
 pub(crate) use common::print::{bytes, counted, fail, grouped, print, print_line};
-use remote::RemoteArgs;
+pub(crate) use plan::smallest_size;
 pub use run::script::run_as_worker;
-pub(crate) use run::torchrun;
+use run::torchrun;
 use run::{join_line, uncreatable};
 
-/// Runs the command line of this process. [`Exit`] has no variant for exit code 77, so in that
-/// case it exits instead of returning.
+/// Runs the command line of this process.
 #[must_use]
 pub fn main() -> Exit {
-    run_command_line().or_exit()
-}
-
-fn run_command_line() -> Status {
     std::panic::set_hook(Box::new(|panic| {
         let place = panic.location().map(ToString::to_string).unwrap_or_default();
         let payload = panic.payload();
@@ -74,34 +64,28 @@ fn run_command_line() -> Status {
             arguments.map_err(|word| fail(Exit::Usage, &format!("argument {word:?} is not UTF-8")));
         let arguments = arguments.inspect(|words| drop(common::secrets::hide(words)));
         let command = arguments.and_then(|words| parse::parse(&words, &advice::foreign_flag));
-        command.map_or_else(Status::from, execute)
+        command.map_or_else(|exit| exit, execute)
     };
-    std::panic::catch_unwind(run).unwrap_or(Exit::Failed.into())
+    std::panic::catch_unwind(run).unwrap_or(Exit::Failed)
 }
 
-/// Runs one command.
-#[must_use]
-pub fn dispatch(cli: Cli) -> Exit {
-    execute(Released(cli.command)).to_exit()
-}
-
-fn execute(command: Line) -> Status {
-    let outcome = match command {
-        New(command) => run_command(command),
-        Released(command) => run_released(command),
-    };
-    let status = outcome.unwrap_or_else(|error| error.report().into());
-    match status.to_exit() {
+fn execute(command: Command) -> Exit {
+    match run_command(command).unwrap_or_else(ExitError::report) {
         // Wherever the model was needed, a scheduler should try again.
-        Exit::Usage | Exit::DoNotRequeue if hub::was_unavailable() => Exit::Left.into(),
-        _ => status,
+        Exit::Usage | Exit::DoNotRequeue | Exit::NodeUnfit if hub::was_unavailable() => Exit::Left,
+        exit => exit,
     }
 }
 
-fn run_command(command: Command) -> Result<Status, ExitError> {
-    let exit = match command {
-        Command::Run(run) => return run.execute(),
-        Command::Pretrain { arguments } => return finetune::pretrain(arguments),
+fn run_command(command: Command) -> Result<Exit, ExitError> {
+    Ok(match command {
+        Command::Run(args) => args.execute()?,
+        Command::Finetune(args) => finetune::run(args, false)?,
+        Command::FinetuneFull(args) => finetune::run(args, true)?,
+        Command::Pretrain { arguments } => finetune::pretrain(arguments)?,
+        Command::Torchrun(args) => torchrun::run(*args)?,
+        Command::Doctor(args) => doctor::run(&args)?,
+        Command::Chaos(args) => chaos::run(&args)?,
         Command::Accelerate { arguments } => torchrun::accelerate::exec(&arguments),
         Command::Init { folder, starter } => init::run(&folder, *starter)?,
         Command::Plan(args) => plan::plan(*args)?,
@@ -122,42 +106,13 @@ fn run_command(command: Command) -> Result<Status, ExitError> {
         Command::Readmit { node, target, remote } => {
             job::tell(&target, &remote, &Request::Readmit { node })
         }
-        Command::Ckpt(New(command)) => command.run(),
-        Command::Data(New(Data::Examples(args))) => prepare::script::run(&args),
-        Command::Bench(New(Bench::Recovery { args, silent })) => bench::recovery(&args, &silent),
-        Command::Bench(New(Bench::Scale(args))) => bench_in_worker("scale", &args),
-        Command::Ckpt(Released(command)) => return run_released(cli::Command::Ckpt(command)),
-        Command::Data(Released(command)) => return run_released(cli::Command::Data(command)),
-        Command::Bench(Released(command)) => return run_released(cli::Command::Bench(command)),
-    };
-    Ok(exit.into())
-}
-
-/// A command that has gained flags gets here only from [`dispatch`], and runs with their defaults.
-fn run_released(command: cli::Command) -> Result<Status, ExitError> {
-    use cli::Command;
-    let local = &RemoteArgs::default();
-    let exit = match command {
-        Command::Run(args) => return run::Run::from(*args).execute(),
-        Command::Finetune(args) => return finetune::run(args, false),
-        Command::FinetuneFull(args) => return finetune::run(args, true),
-        Command::Status(args) => status::run(&args, local),
-        Command::Events(args) => job::events::run(&args, local, &Default::default())?,
-        Command::Torchrun(args) => torchrun::run(*args)?,
-        Command::Init { folder } => init::run(&folder, Default::default())?,
-        Command::Doctor(args) => doctor::run(&args)?,
-        Command::Plan(args) => plan::plan(args.into())?,
-        Command::Chaos(args) => chaos::run(&args)?,
-        Command::Dashboard(args) => page::dashboard(&args, local)?,
-        Command::Report(args) => page::report(&args, local)?,
-        Command::Drain(args) => job::drain(&args, local),
-        Command::Stop(args) => stop::stop(&args, local, &Default::default())?,
         Command::Token(command) => token::run(&command),
         Command::Config(command) => config::run(&command)?,
         Command::Ckpt(command) => checkpoint::run(command),
         Command::Data(DataCommand::Prepare(args)) => prepare::prepare(&args),
+        Command::Data(DataCommand::Examples(args)) => prepare::script::run(&args),
         Command::Generate(args) => generate::run(&args.arguments),
-        Command::Bench(BenchCommand::Recovery(args)) => bench::recovery(&args, &Default::default()),
+        Command::Bench(BenchCommand::Recovery { args, silent }) => bench::recovery(&args, &silent),
         Command::Bench(BenchCommand::Checkpoint(args)) => bench::checkpoint(&args),
         Command::Bench(BenchCommand::Step(args)) => bench_in_worker("step", &args),
         Command::Bench(BenchCommand::State(args)) => bench_in_worker("state", &args),
@@ -168,9 +123,9 @@ fn run_released(command: cli::Command) -> Result<Status, ExitError> {
         Command::Bench(BenchCommand::Collectives(args)) => bench::collectives(&args),
         Command::Bench(BenchCommand::Control(args)) => bench::control(&args),
         Command::Bench(BenchCommand::Data(args)) => bench::data(&args),
+        Command::Bench(BenchCommand::Scale(args)) => bench_in_worker("scale", &args),
         Command::Completions { shell } => completions::run(shell),
-    };
-    Ok(exit.into())
+    })
 }
 
 fn bench_in_worker(name: &str, args: &WorkerArgs) -> Exit {

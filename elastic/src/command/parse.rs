@@ -1,4 +1,4 @@
-//! Turns the words of a command line into a [`Line`]. It runs nothing.
+//! Turns the words of a command line into a [`Command`]. It runs nothing.
 
 use std::path::{Path, PathBuf};
 
@@ -12,23 +12,18 @@ use common::error::describe;
 use config::{Keys, fold_arguments, home::expand_home, split_arguments, value::Value};
 
 use super::{
-    advice,
-    extended::{
-        Extended::{New, Released},
-        extend,
-    },
-    fail, finetune, help, init,
-    line::{Bench, Command, Line},
+    advice, fail, finetune, help, init,
+    line::{Cli, Command},
     remote::RemoteArgs,
 };
 use crate::{
-    cli::{self, Cli, torchrun},
+    cli::{BenchCommand, torchrun},
     exit::Exit,
 };
 
 /// Every command and flag.
 pub(super) fn command_line() -> clap::Command {
-    expanding_home(help::arrange(extend::<Command>(Cli::command())))
+    expanding_home(help::arrange(Cli::command()))
 }
 
 /// A shell leaves the `~` of `--out=~/tokens` as it is.
@@ -48,7 +43,7 @@ fn expanding_home(command: clap::Command) -> clap::Command {
 pub(super) fn parse(
     typed: &[String],
     unknown: &dyn Fn(&str) -> Option<String>,
-) -> Result<Line, Exit> {
+) -> Result<Command, Exit> {
     let refuse = |message: String| fail(Exit::Usage, &message);
     let command = Vec::from_iter(typed.iter().skip(1).take(2).map(String::as_str));
     let name = command.first().copied().unwrap_or_default();
@@ -63,7 +58,7 @@ pub(super) fn parse(
         ["init", ..] => init::spot::split_keys(typed.to_vec()),
         // Accelerate parses its own flags.
         ["accelerate", first] if !matches!(first, "-h" | "--help") => {
-            return Ok(New(Command::Accelerate { arguments: typed[2..].to_vec() }));
+            return Ok(Command::Accelerate { arguments: typed[2..].to_vec() });
         }
         _ => (typed.to_vec(), Vec::new()),
     };
@@ -111,27 +106,27 @@ pub(super) fn parse(
 }
 
 /// Also fills in what clap's derive cannot: the `keys`, and how some flags were written.
-fn read(matches: &ArgMatches, keys: Vec<String>) -> Result<Line, clap::Error> {
-    let mut line = Line::from_arg_matches(matches)?;
+fn read(matches: &ArgMatches, keys: Vec<String>) -> Result<Command, clap::Error> {
+    let mut line = Cli::from_arg_matches(matches)?.command;
     let Some((_, own)) = matches.subcommand() else { return Ok(line) };
     let written = |id| {
         let is_default = own.value_source(id)? == ValueSource::DefaultValue;
         own.get_raw(id)?.next().filter(|_| !is_default).map(|text| text.to_string_lossy())
     };
     match &mut line {
-        New(Command::Run(run)) => {
+        Command::Run(run) => {
             run.complete(keys, written("nproc_per_node").is_some_and(|it| it == "gpu"));
         }
-        New(Command::Plan(plan)) => {
+        Command::Plan(plan) => {
             plan.complete(keys, written("nodes").as_deref(), written("gpus_per_node").is_some());
         }
-        New(Command::Status { has_folder, .. } | Command::Events { has_folder, .. }) => {
+        Command::Status { has_folder, .. } | Command::Events { has_folder, .. } => {
             *has_folder = written("dump_folder").is_some()
         }
-        New(Command::Init { starter, .. }) => starter.fleet.overrides = keys,
-        New(Command::Bench(New(Bench::Recovery { args, .. }))) => args.overrides = keys,
-        Released(cli::Command::Chaos(args)) => args.overrides = keys,
-        Released(cli::Command::Doctor(args)) => args.overrides = keys,
+        Command::Init { starter, .. } => starter.fleet.overrides = keys,
+        Command::Bench(BenchCommand::Recovery { args, .. }) => args.overrides = keys,
+        Command::Chaos(args) => args.overrides = keys,
+        Command::Doctor(args) => args.overrides = keys,
         _ => {}
     }
     Ok(line)

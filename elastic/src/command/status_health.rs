@@ -43,7 +43,7 @@ fn excluded(job: &JobState) -> Vec<Excluded<'_>> {
     let excluded = job.exclusions().iter().map(|(node, exclusion)| Excluded {
         node,
         reason: &exclusion.reason,
-        temporary: exclusion.is_temporary(),
+        temporary: exclusion.cause.is_temporary(),
         needed: job.nodes.get(node).is_some_and(|known| known.is_live()) && !job.stays_out(node),
     });
     excluded.chain(quarantined).collect()

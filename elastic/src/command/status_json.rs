@@ -149,7 +149,7 @@ impl<'a> StatusJson<'a> {
     }
 
     pub(super) fn recorded(record: &'a JobRecord, is_held: bool) -> Self {
-        let incidents = record.history.as_ref().map(|history| Timeline::of(&history.incidents));
+        let incidents = record.history.as_ref().map(|history| &history.incidents);
         let mut json = Self::new(record.job, &record.overview, incidents);
         json.job.held = Some(is_held);
         json

@@ -28,7 +28,7 @@ use super::{
     supervisor,
     voices::Voices,
 };
-use crate::{cli::RunArgs, console, exit::Exit, exit_status::Status};
+use crate::{cli::RunArgs, console, exit::Exit};
 
 /// Between two looks, while all nodes run, for a signal that came before the wait that it
 /// should have ended; and for a node that is to start.
@@ -274,7 +274,11 @@ impl Node {
         if let Some(voice) = self.voice.take() {
             let _ = voice.join();
         }
-        let final_ = status.code().and_then(Status::from_code).map(Status::to_exit);
+        let final_ = match status.code().and_then(Exit::of_node) {
+            // The group has no other machine.
+            Some(Exit::NodeUnfit) => Some(Exit::DoNotRequeue),
+            exit => exit,
+        };
         let final_ = final_.filter(|exit| *exit != Exit::Fenced);
         if final_.is_some() {
             self.ended = final_;

@@ -18,7 +18,7 @@ use common::{error::describe, print::fail};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{LAUNCH_ID, die_with_launcher, interrupts, role};
-use crate::{cli::RunArgs, console, exit::Exit, exit_status::Status};
+use crate::{cli::RunArgs, console, exit::Exit};
 
 /// `PID:FD` of the supervisor's pipe. The node opens it by name, so its workers do not inherit it.
 const PIPE: &str = "ELASTIC_SUPERVISOR_PIPE";
@@ -76,7 +76,7 @@ fn pipe_path() -> Option<String> {
     (is_parent || role().group().is_some()).then(|| format!("/proc/{pid}/fd/{fd}"))
 }
 
-pub(crate) fn supervise(args: &RunArgs) -> Status {
+pub(crate) fn supervise(args: &RunArgs) -> Exit {
     if let Some(path) = &args.config
         && fs::metadata(path).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
     {
@@ -92,7 +92,7 @@ pub(crate) fn supervise(args: &RunArgs) -> Status {
     })
 }
 
-fn run() -> io::Result<Status> {
+fn run() -> io::Result<Exit> {
     let (mut reader, writer) = io::pipe()?;
     rustix::io::ioctl_fionbio(&reader, true)?;
     let mut restarts = Restarts::default();
@@ -165,16 +165,16 @@ fn wait(mut node: Child) -> io::Result<ExitStatus> {
     }
 }
 
-fn status_of(exit: ExitStatus) -> Status {
+fn status_of(exit: ExitStatus) -> Exit {
     match exit.code() {
         // The signal came before the node had a handler.
         None if interrupts::count() > 0 => Exit::Left.into(),
-        code => code.and_then(Status::from_code).unwrap_or(Exit::Failed.into()),
+        code => code.and_then(Exit::of_node).unwrap_or(Exit::Failed.into()),
     }
 }
 
-fn allows_restart(status: Status) -> bool {
-    matches!(status, Status::Exit(Exit::Failed | Exit::Left | Exit::Fenced))
+fn allows_restart(status: Exit) -> bool {
+    matches!(status, Exit::Failed | Exit::Left | Exit::Fenced)
 }
 
 /// Limits how often a node restarts.

@@ -68,7 +68,10 @@ pub fn main(models: impl IntoIterator<Item = Family>) -> ExitCode {
 struct EngineFactory;
 
 impl Factory for EngineFactory {
-    fn build(self, start: &Start) -> Result<(Box<dyn Trainer>, Settings), String> {
+    fn build(
+        self,
+        start: &Start,
+    ) -> Result<(Box<dyn Trainer>, Settings), actors::worker::BuildError> {
         let (trainer, settings) = trainer::build(start).map_err(common::error::describe)?;
         Ok((Box::new(trainer), settings))
     }

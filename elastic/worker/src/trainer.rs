@@ -468,7 +468,7 @@ impl Trainer for EngineTrainer {
         self.call(|engine| engine.check_integrity(mesh, abort, deadline))
     }
 
-    fn failure_kind(&mut self, _: &str) -> FailureKind {
+    fn failure_kind(&mut self) -> FailureKind {
         if let Cause::Kind(kind) = self.cause.get() { kind } else { FailureKind::Other }
     }
 

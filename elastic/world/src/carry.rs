@@ -142,7 +142,7 @@ impl World {
             Effect::Send(_, AgentMessage::Alerted(_)) if !self.alerts => {}
             Effect::Send(to, message) => {
                 if let AgentMessage::Heartbeat(beat) = &message {
-                    let shards = beat.report.workers.iter().flat_map(|worker| &worker.saved);
+                    let shards = beat.workers.iter().flat_map(|worker| &worker.saved);
                     self.nodes[node].costs.indexes_sent +=
                         shards.filter(|shard| !shard.index.is_empty()).count() as u64;
                 }

@@ -18,7 +18,6 @@ mod arrival;
 mod bandwidth;
 mod carry;
 mod commands;
-mod compat;
 mod faults;
 mod gray;
 mod hardware;
@@ -38,13 +37,12 @@ mod worker;
 mod worker_errors;
 mod world;
 
-pub use compat::Seen;
 pub use history::History;
 pub use links::{Cut, Nodes, nodes};
 pub use queue::Micros;
 pub use random::Random;
 pub use worker::{Place, Worker};
-pub use world::{Costs, Settings, World};
+pub use world::{Costs, Seen, Settings, World};
 
 /// Not a stable interface: see `job::unstable`.
 #[doc(hidden)]

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use job::{
-    entry::Entry,
     replicated::StateMachine,
+    stored::Entry,
     unstable::{Event, JobState, ReplicatedJob},
 };
 

@@ -25,7 +25,7 @@ use job::{
     shares::Shares,
     spec::{JobSpec, Sharding},
     timeouts::Timeouts,
-    unstable::{AgentMessage, Command, Event, FromWorker, Heartbeat, JobState, NewPlan, ToWorker},
+    unstable::{AgentMessage, Command, Event, FromWorker, Heartbeat, JobState, ToWorker},
 };
 
 use self::cluster::Cluster;
@@ -504,19 +504,12 @@ fn training(members: &[Identity], mesh: job::mesh::Mesh) -> JobState {
     let at = Timestamp(0);
     let mut state = JobState::found(spec, Era(0), at);
     let mut plan = Plan {
-        era: Era(0),
         generation: FIRST,
-        members: Vec::new(),
         shares: Some(Shares::even(cluster::TURNS * mesh.ranks(), mesh.ranks())),
-        key: [0; 32],
-        stop: Stop::Now,
-        purpose: Purpose::Train,
         reason: "founded".into(),
+        brief: "founded".into(),
         failure: false,
-        reached: Step(0),
-        last_step: at,
-        noticed: at,
-        at,
+        ..job::unstable::era::empty_plan(Era(0), at)
     };
     for (number, member) in (1..).zip(members) {
         let Identity { node, store, boot, address, slots, .. } = member.clone();
@@ -531,7 +524,7 @@ fn training(members: &[Identity], mesh: job::mesh::Mesh) -> JobState {
     let (restore, reason) = (Restore::Initial, String::new());
     for command in [
         Command::RecordDigests { digests: DIGESTS, at },
-        Command::Plan(NewPlan { shards: Some(mesh.shards), ..plan.into() }),
+        Command::Plan(Plan { shards: Some(mesh.shards), ..plan }),
         Command::Seal(Seal { generation: FIRST, restore, reason, at }),
         Command::Resume { generation: FIRST, step: STEP, timing, at },
     ] {

@@ -173,7 +173,7 @@ pub struct World {
     pub(crate) phases: BTreeMap<activity::Phase, Micros>,
     pub(crate) divergence: Option<job::divergence::Divergence>,
     /// The arguments of [`Self::fail_from`].
-    pub(crate) fatal: Option<(job::Step, Option<FailureKind>, String)>,
+    pub(crate) fatal: Option<(job::Step, FailureKind, String)>,
     pub(crate) worker_error: Option<crate::worker_errors::WorkerError>,
     /// The argument of [`Self::stop_early_at`].
     pub(crate) early_stop: Option<Step>,
@@ -244,8 +244,6 @@ pub struct World {
     /// The steps whose validation loss a rank has reported.
     pub validated: BTreeSet<u64>,
     truth: Option<Arc<JobState>>,
-    /// `truth` for [`Self::truth`], converted on demand.
-    pub(crate) released_truth: std::sync::OnceLock<job::state::JobState>,
     pub(crate) seen: Vec<Seen>,
 }
 
@@ -309,7 +307,6 @@ impl World {
             numbers: 0,
             log: BTreeMap::new(),
             truth: None,
-            released_truth: Default::default(),
             seen: Vec::new(),
             settings,
         };
@@ -363,14 +360,12 @@ impl World {
     pub fn diverge(&mut self, divergence: job::divergence::Divergence) {
         self.divergence = Some(divergence);
         let kind = FailureKind::Diverged(divergence);
-        self.fail_from(divergence.last, Some(kind), &divergence.to_string());
+        self.fail_from(divergence.last, kind, &divergence.to_string());
     }
 
-    /// Makes every trainer that has applied `step` return a fatal error. Without a kind, workers
-    /// report it as those of older releases do.
-    pub fn fail_from(&mut self, step: job::Step, kind: Option<FailureKind>, why: &str) {
+    /// Makes every trainer that has applied `step` return a fatal error.
+    pub fn fail_from(&mut self, step: job::Step, kind: FailureKind, why: &str) {
         self.fatal = Some((step, kind, why.into()));
-        self.connects_in_background &= kind.is_some();
     }
 
     /// What checkpoints have cost a node since its agent started.
@@ -586,7 +581,6 @@ impl World {
             }
             if self.truth.as_ref().is_none_or(|truth| truth.era <= era) {
                 self.truth = Some(state);
-                self.released_truth.take();
             }
         }
         self.log.insert((era, index), events);

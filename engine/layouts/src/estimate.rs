@@ -7,7 +7,6 @@
 //! micro-batch in flight; small buffers are left out.
 
 pub(crate) mod attention;
-mod compat;
 pub(crate) mod estimator;
 mod gpu;
 pub(crate) mod links;
@@ -19,11 +18,10 @@ pub(crate) mod time;
 pub(crate) mod traffic;
 pub(crate) mod wire;
 
-pub(crate) use self::estimator::Estimator;
 pub use self::{
-    compat::Run,
+    estimator::Estimator,
     gpu::GpuOptions,
-    time::{Rates, StepTime, Workload},
+    time::{Rates, StepTime},
 };
 use crate::shares::Shares;
 
@@ -121,14 +119,25 @@ mod tests {
         recompute::Recompute,
     };
 
-    fn run(sharding: Sharding) -> Run {
+    impl Estimator {
+        fn traffic(&self, mesh: Mesh) -> Traffic {
+            self.traffic_in_rounds(mesh, 1)
+        }
+
+        fn traffic_in_rounds(&self, mesh: Mesh, size: u32) -> Traffic {
+            let sites = links::Sites::equal(mesh.ranks(), self.node);
+            self.transfers(mesh, &sites, size, traffic::Backend::default()).traffic()
+        }
+    }
+
+    fn run(sharding: Sharding) -> Estimator {
         run_of("debugmodel", sharding)
     }
 
-    fn run_of(flavor: &str, sharding: Sharding) -> Run {
+    fn run_of(flavor: &str, sharding: Sharding) -> Estimator {
         let shape = find("llama3", flavor).expect("known");
         let outline = shape.outline().expect("a model");
-        Run {
+        Estimator {
             model: Footprint::of(&outline),
             seq_len: 256,
             local_batch: 8,
@@ -141,6 +150,7 @@ mod tests {
             recompute: Recompute::Never,
             reshards: true,
             node: 8,
+            bfloat16_sums: false,
         }
     }
 
@@ -201,7 +211,7 @@ mod tests {
     fn rounds_grow_with_the_spare_memory_and_save_traffic() {
         let (mesh, gpu) =
             (Mesh { shards: 1024, sharded: true, ..Mesh::SOLO }, Some(GpuOptions::default()));
-        let run = Run {
+        let run = Estimator {
             seq_len: 8192,
             local_batch: 1,
             micro_batches: 16 * 1024,
@@ -209,7 +219,7 @@ mod tests {
             recompute: Recompute::Every(1),
             ..run_of("8B", Sharding::Zero3)
         };
-        let even = |mesh| Estimator::from(run.clone()).even(mesh);
+        let even = |mesh| run.even(mesh);
         let size = |limit, gb: u64| run.round_size(mesh, gpu, &even(mesh), (limit, gb << 30));
         assert_eq!([0, 20, 60].map(|gb| size(u32::MAX, gb)), [1, 4, 16]);
         assert_eq!([1, 6].map(|limit| size(limit, 60)), [1, 6]);
@@ -220,7 +230,7 @@ mod tests {
         let embedding = 2.0 * run.model.embedding.part(1) * 1023.0 / 1024.0;
         assert_eq!(single.gather, 16.0 * together.gather - 15.0 * embedding);
         assert!(single.to_other_nodes > 15.5 * together.to_other_nodes);
-        let gpipe = Run { schedule: Schedule::GPipe, ..run.clone() };
+        let gpipe = Estimator { schedule: Schedule::GPipe, ..run.clone() };
         assert_eq!(gpipe.traffic_in_rounds(mesh, 1).gather, single.gather);
         let pipeline = Mesh { stages: 2, ..mesh };
         assert_eq!(run.round_size(pipeline, gpu, &even(pipeline), (u32::MAX, u64::MAX)), 1);
@@ -266,11 +276,11 @@ mod tests {
     #[test]
     fn recomputation_and_half_precision_save_activations() {
         let plain = run(Sharding::Replicated);
-        let of = |run: &Run| run.memory(Mesh::SOLO).activations;
-        let again = |recompute| of(&Run { recompute, ..plain.clone() });
+        let of = |run: &Estimator| run.memory(Mesh::SOLO).activations;
+        let again = |recompute| of(&Estimator { recompute, ..plain.clone() });
         assert!(again(Recompute::Every(1)) < 0.5 * of(&plain));
         assert!(again(Recompute::Cheap) < 0.9 * of(&plain));
-        assert!(of(&Run { compute_bytes: 2, ..plain.clone() }) < of(&plain));
+        assert!(of(&Estimator { compute_bytes: 2, ..plain.clone() }) < of(&plain));
     }
 
     #[test]

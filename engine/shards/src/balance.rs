@@ -10,8 +10,7 @@ use std::{
 use job_types::Step;
 use layouts::{
     Sharding,
-    cost::Estimator,
-    estimate::{GpuOptions, Run},
+    estimate::{Estimator, GpuOptions},
     mesh::Mesh,
     stragglers::{Detector, NORMAL, RETRY_STEPS, Workload},
     unstable::median,
@@ -162,11 +161,14 @@ impl Cluster {
     pub fn limit_rebalancing(
         &mut self,
         comm: &mut dyn Communicator,
-        (run, gpu): (Run, Option<GpuOptions>),
+        (run, gpu): (Estimator, Option<GpuOptions>),
         spare: u64,
         deadline: Instant,
     ) -> Result<()> {
-        limit_rebalancing(self, comm, (run.into(), gpu), spare, deadline)
+        let Some(balancer) = &mut self.balancer else { return Ok(()) };
+        let spare = all_gather(comm, &spare, deadline)?.into_iter().fold(spare, u64::min);
+        balancer.limit = Some(MemoryLimit { run, gpu, spare });
+        Ok(())
     }
 
     /// Redistributes each step's `total` micro-batches. `slowdowns` has each rank's compute time,
@@ -213,20 +215,6 @@ impl Cluster {
     }
 }
 
-/// [`Cluster::limit_rebalancing`] with an [`Estimator`], which knows the dtype of gradient sums.
-pub fn limit_rebalancing(
-    cluster: &mut Cluster,
-    comm: &mut dyn Communicator,
-    (run, gpu): (Estimator, Option<GpuOptions>),
-    spare: u64,
-    deadline: Instant,
-) -> Result<()> {
-    let Some(balancer) = &mut cluster.balancer else { return Ok(()) };
-    let spare = all_gather(comm, &spare, deadline)?.into_iter().fold(spare, u64::min);
-    balancer.limit = Some(MemoryLimit { run, gpu, spare });
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use layouts::{
@@ -257,7 +245,7 @@ mod tests {
     #[test]
     fn llama_8b_idles_a_slow_rank_only_with_memory_for_three_more_gradient_shards() {
         let outline = find("llama3", "8B").expect("known").outline().expect("a model");
-        let run = Run {
+        let run = Estimator {
             model: Footprint::of(&outline),
             seq_len: 8192,
             local_batch: 1,
@@ -270,16 +258,14 @@ mod tests {
             recompute: Recompute::Never,
             reshards: true,
             node: 8,
+            bfloat16_sums: false,
         };
         let mesh = Mesh { shards: 8, sharded: true, ..Mesh::SOLO };
         let slowdowns = [100, 100, 100, 100, 100, 100, 100, 400];
         let (workload, _) = Workload::balanced(mesh, run.sharding, 8, &slowdowns);
         assert_eq!(workload.idle, [7].into());
-        let limit = |spare| MemoryLimit {
-            run: run.clone().into(),
-            gpu: Some(GpuOptions::default()),
-            spare,
-        };
+        let limit =
+            |spare| MemoryLimit { run: run.clone(), gpu: Some(GpuOptions::default()), spare };
         assert!(!limit(11 << 30).admits(mesh, &workload));
         assert!(limit(16 << 30).admits(mesh, &workload));
         assert!(limit(0).admits(mesh, &Workload::even(mesh, run.sharding, 8)));

@@ -1,7 +1,6 @@
 //! What the engine and `elastic.fit` share beyond the stable API. It may change in any release.
 
 pub use crate::{
-    balance::limit_rebalancing,
     buffer::widen,
     contact::Contact,
     layout::{

@@ -31,9 +31,6 @@ pub enum Device {
     Host,
     /// An NVIDIA GPU, by its index among those that this process sees.
     Gpu(usize),
-    /// The CPU.
-    #[deprecated(note = "the same as `Device::Host`")]
-    Apart,
 }
 
 /// How much of a GPU's memory this process uses, in bytes.

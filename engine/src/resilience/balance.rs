@@ -2,10 +2,7 @@
 
 use std::time::Instant;
 
-use layouts::{
-    cost::Estimator,
-    estimate::{GpuOptions, Run},
-};
+use layouts::estimate::{Estimator, GpuOptions};
 pub(crate) use shards::ComputeTimer;
 use transport::collective::{Communicator, Reduction, blocked};
 
@@ -60,7 +57,7 @@ impl Engine {
     pub fn limit_rebalancing(
         &mut self,
         comm: &mut dyn Communicator,
-        run: Run,
+        run: Estimator,
         spare: u64,
         deadline: Instant,
     ) -> Result<(), Error> {
@@ -72,9 +69,9 @@ impl Engine {
         let run = Estimator {
             micro_batches: self.config.micro_batches(),
             bfloat16_sums: self.options.bfloat16_sums,
-            ..run.into()
+            ..run
         };
-        Ok(shards::unstable::limit_rebalancing(cluster, comm, (run, gpu), spare, deadline)?)
+        Ok(cluster.limit_rebalancing(comm, (run, gpu), spare, deadline)?)
     }
 
     /// Redistributes the micro-batches of the next steps. `slowdowns` has each rank's compute time,

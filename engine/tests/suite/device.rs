@@ -12,15 +12,6 @@ use crate::{
 };
 
 #[test]
-#[expect(deprecated, reason = "released programs may name it")]
-fn apart_is_the_host() {
-    let folder = tempfile::tempdir().unwrap();
-    dataset(folder.path(), 20_000);
-    let plain = config(folder.path());
-    assert_eq!(quiet(&Config { device: Device::Apart, ..plain.clone() }, 1), quiet(&plain, 1));
-}
-
-#[test]
 fn fast_reduction_gives_the_same_gradient_up_to_rounding() {
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 20_000);

@@ -5,7 +5,7 @@ use engine::{
     config::{Dtype, Parallel, Recompute, Reduction, Reshard, Sharding},
 };
 use job_types::NodeId;
-use layouts::{estimate::Run, model::Footprint, peers::Host};
+use layouts::{estimate::Estimator, model::Footprint, peers::Host};
 use transport::collective::Communicator;
 
 use crate::{
@@ -13,9 +13,9 @@ use crate::{
     support::{config, dataset, deadline, place, step, token},
 };
 
-pub(crate) fn cost(config: &Config) -> Run {
+pub(crate) fn cost(config: &Config) -> Estimator {
     let training = &config.training;
-    Run {
+    Estimator {
         model: Footprint::of(&config.model.outline().unwrap()),
         seq_len: training.seq_len as u32,
         local_batch: training.local_batch_size as u32,
@@ -28,6 +28,7 @@ pub(crate) fn cost(config: &Config) -> Run {
         recompute: training.activation_checkpoint,
         reshards: true,
         node: 1,
+        bfloat16_sums: false,
     }
 }
 

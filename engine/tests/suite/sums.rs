@@ -7,8 +7,8 @@ use engine::{
 };
 use job_types::NodeId;
 use layouts::{
-    cost::{Costs, Estimator, Machine, Model, Node},
-    estimate::Run,
+    cost::{Costs, Machine, Model, Node},
+    estimate::Estimator,
 };
 use proptest::{
     prelude::*,
@@ -81,7 +81,7 @@ impl Job {
         let node_of = Vec::from_iter(
             self.nodes.iter().enumerate().flat_map(|(at, ranks)| vec![at; *ranks as usize]),
         );
-        let run = Run {
+        let run = Estimator {
             compute_bytes: if self.dtype == Dtype::Float32 { 4 } else { 2 },
             ..cost(&config)
         };
@@ -105,7 +105,7 @@ impl Job {
                 .for_each(|(rank, bytes)| sent[node_of[*rank]] += bytes);
         }
 
-        let run = Estimator { bfloat16_sums: self.bfloat16_sums, ..run.into() };
+        let run = Estimator { bfloat16_sums: self.bfloat16_sums, ..run };
         let model = Model {
             always_reshards: true,
             max_round: self.round,

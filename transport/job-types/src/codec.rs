@@ -4,13 +4,11 @@
 use bincode::config::{self, Configuration, Fixint, Limit, LittleEndian};
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::unstable::decode_prefix;
-
 /// The largest message that decodes, in bytes: a replicated state of thousands
 /// of nodes stays far below.
 pub const MAX_MESSAGE: usize = 64 << 20;
 
-pub(crate) const CONFIG: Configuration<LittleEndian, Fixint, Limit<MAX_MESSAGE>> =
+const CONFIG: Configuration<LittleEndian, Fixint, Limit<MAX_MESSAGE>> =
     config::standard().with_fixed_int_encoding().with_limit::<MAX_MESSAGE>();
 
 /// Bytes that are not the message that they should be.
@@ -19,7 +17,7 @@ pub(crate) const CONFIG: Configuration<LittleEndian, Fixint, Limit<MAX_MESSAGE>>
 pub struct DecodeError {
     /// The type that was expected.
     pub what: &'static str,
-    pub(crate) detail: String,
+    detail: String,
 }
 
 /// Encodes a message.
@@ -44,5 +42,15 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
             what: std::any::type_name::<T>(),
             detail: format!("{} bytes left over after {}", rest.len(), bytes.len() - rest.len()),
         }),
+    }
+}
+
+/// Decodes the message that `bytes` start with, and returns the rest.
+pub fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), DecodeError> {
+    match bincode::serde::decode_from_slice(bytes, CONFIG) {
+        Ok((value, used)) => Ok((value, &bytes[used..])),
+        Err(error) => {
+            Err(DecodeError { what: std::any::type_name::<T>(), detail: error.to_string() })
+        }
     }
 }

@@ -16,7 +16,6 @@ pub mod shard;
 pub mod shares;
 pub mod tokens;
 pub mod tree;
-pub mod unstable;
 
 use std::time::Duration;
 

@@ -18,7 +18,7 @@ use super::{
 };
 
 /// The version that this release speaks.
-pub const PROTOCOL: u16 = 9;
+pub const PROTOCOL: u16 = 10;
 
 /// The largest opaque part of a hello, in bytes.
 pub const MAX_OPAQUE: usize = 4 << 10;
@@ -99,15 +99,6 @@ pub(super) fn other_version(own: u16, theirs: u16) -> String {
         "one side speaks protocol version {own}, the other {theirs}: install the same release of \
          elastic on every node"
     )
-}
-
-/// The earlier release that has refused a request for its version. Those do not name themselves,
-/// and their text is the only sign.
-#[must_use]
-pub fn release_of_refusal(reason: &str) -> Option<&'static str> {
-    let releases = [(6, "0.3.0"), (7, "0.4.0"), (8, "0.5.0")];
-    let has_refused = |own| reason.contains(&format!("speaks protocol version {own},"));
-    releases.into_iter().find_map(|(own, release)| has_refused(own).then_some(release))
 }
 
 /// `read_exact` with the connection's own reason where it ended.

@@ -53,5 +53,5 @@ pub use turned::TurnedAway;
 /// For the other crates of this workspace. It may change in any release.
 #[doc(hidden)]
 pub mod unstable {
-    pub use super::{hello::release_of_refusal, join::CLIENT_NAME, tcp::probe};
+    pub use super::{join::CLIENT_NAME, tcp::probe};
 }

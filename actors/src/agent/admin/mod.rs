@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use job::{NodeId, plan::Timestamp};
+use job::{NodeId, health::NodeHealth, plan::Timestamp, unstable::JobState};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
@@ -21,9 +21,7 @@ use tokio::{
     time::timeout,
 };
 
-pub use crate::compat::agent::Status;
-
-/// What a person asks. Its JSON is that of the released [`crate::agent::Request`], with more variants.
+/// What a person asks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "ask", rename_all = "snake_case")]
 #[allow(missing_docs, reason = "only reachable through `unstable`")]
@@ -79,6 +77,30 @@ pub enum Response {
     Accepted(String),
     /// It will not be done.
     Refused(String),
+}
+
+/// The job as one node sees it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Status {
+    /// The answering node.
+    pub node: NodeId,
+    /// The agent's process ID.
+    pub pid: u32,
+    /// The node that leads, if one is known.
+    pub leader: Option<NodeId>,
+    /// Voters of the control group by node, as far as known.
+    pub voters: Vec<String>,
+    /// Microseconds until this node's lease ends; negative when it has.
+    pub lease_micros: i64,
+    /// What the leading node waits for.
+    pub waiting: Option<String>,
+    /// The newest step of each worker of this node.
+    pub workers: Vec<WorkerStatus>,
+    /// The replicated state, without its secrets.
+    pub job: JobState,
+    /// What this node's workers know about redundancy and slow ranks.
+    #[serde(default)]
+    pub health: NodeHealth,
 }
 
 /// A worker of the answering node.

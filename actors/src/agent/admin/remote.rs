@@ -14,10 +14,7 @@ use dcp::Folder;
 use job::{NodeId, StoreId};
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinSet, spawn_blocking};
-use transport::control::{
-    Control, JoinAsk, JoinError, JoinToken, Options,
-    unstable::{CLIENT_NAME, release_of_refusal},
-};
+use transport::control::{Control, JoinAsk, JoinError, JoinToken, Options, unstable::CLIENT_NAME};
 
 use super::{Request, Response};
 use crate::{
@@ -116,14 +113,7 @@ impl Client {
             }
         }
         let best_error = errors.iter().min_by_key(|e| matches!(e, JoinError::Unreachable { .. }));
-        let why = best_error.map_or_else(|| "no node has recorded its address".into(), text);
-        Err(match release_of_refusal(&why) {
-            Some(release) => format!(
-                "its nodes run elastic {release}: use that release, or `elastic stop --hold`, which \
-                 needs only the checkpoint folder"
-            ),
-            None => why,
-        })
+        Err(best_error.map_or_else(|| "no node has recorded its address".into(), text))
     }
 
     /// The client of another agent of the same job.

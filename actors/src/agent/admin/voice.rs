@@ -194,6 +194,6 @@ fn status(agent: &AgentCore) -> Status {
         waiting: agent.waiting(),
         workers: workers.collect(),
         health: agent.health(),
-        job: job.to_released(),
+        job,
     }
 }

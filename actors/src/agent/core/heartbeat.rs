@@ -3,7 +3,6 @@
 
 use job::{
     Era, Step,
-    report::NodeReport,
     unstable::{Heartbeat, Inheritance},
 };
 
@@ -21,7 +20,11 @@ impl AgentCore {
         let doubts_leader =
             !self.leads() && self.quorum.unanswered_for(self.cx.now()) > self.cx.timeouts.reform;
         let leader = if doubts_leader { None } else { self.cx.leader() };
-        let report = NodeReport {
+        let workers = self.workers.reports(leader.is_some());
+        let generation = self.cx.job.generation();
+        let beat = Heartbeat {
+            sent_micros: micros(self.cx.now()),
+            clock: Some(self.cx.time.clock.reading(self.cx.now())),
             node,
             store,
             boot,
@@ -34,16 +37,9 @@ impl AgentCore {
             recorded: self.workers.recorded,
             shared: self.quorum.folder().is_shared(),
             dead_peers: self.cx.job.still_live(&mut self.dead_peers),
-            workers: self.workers.reports(leader.is_some()),
-        };
-        let generation = self.cx.job.generation();
-        let beat = Heartbeat {
-            sent_micros: micros(self.cx.now()),
-            clock: Some(self.cx.time.clock.reading(self.cx.now())),
             machine: self.machine,
             health: self.workers.health(),
-            failures: self.workers.failures(&report.workers),
-            guessed_failures: Vec::new(),
+            failures: self.workers.failures(&workers),
             storage_error: self.cx.errors.own().cloned(),
             recovery_saves: self.workers.recovery_saves.clone(),
             trains_on: self.shutdown.trains_on(&self.cx, &self.workers),
@@ -66,10 +62,9 @@ impl AgentCore {
             reached_before: self.report_reached(),
             uploads: self.workers.uploads(),
             upload_paces: self.workers.upload_paces(&self.cx),
-            checks_loads: self.workers.check_loads(),
             generation,
             lease_expired: self.cx.now() >= self.quorum.lease_until(),
-            report,
+            workers,
         };
         match leader {
             Some(leader) if leader == store => self.on_message(store, beat.into()),

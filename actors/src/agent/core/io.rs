@@ -4,13 +4,13 @@ use std::{pin::Pin, sync::Arc};
 
 use job::{
     Era, NodeId, Step, StoreId, WorkerId,
-    entry::Entry,
     leader::Beat,
-    message::Broken,
     reforming::Begun,
     replicated::StateMachine,
     report::Progress,
+    stored::Entry,
     timeouts::Timeouts,
+    unstable::Broken,
     unstable::{AgentMessage, Event, FromWorker, JobState, ToWorker, cost::Search},
     voters::Change,
 };

@@ -15,7 +15,6 @@ use job::{
     leader::Members,
     plan::Timestamp,
     planner::{self, Limits},
-    report::NodeReport,
     storage::StorageError,
     unstable::{
         AgentMessage, Arrival, Command, Deadline, Event, Heartbeat, Leader, Node, Receipt,
@@ -147,7 +146,7 @@ impl Leadership {
         message: AgentMessage,
     ) -> bool {
         match message {
-            AgentMessage::Heartbeat(beat) if beat.report.store == from => {
+            AgentMessage::Heartbeat(beat) if beat.store == from => {
                 return self.on_heartbeat(cx, *beat);
             }
             AgentMessage::Verified { id, intact } => {
@@ -194,7 +193,7 @@ impl Leadership {
     }
 
     fn on_heartbeat(&mut self, cx: &mut Context, heartbeat: Heartbeat) -> bool {
-        let NodeReport { store, boot, .. } = heartbeat.report;
+        let Heartbeat { store, boot, .. } = heartbeat;
         let reached_before = heartbeat.reached_before;
         let arrival = Arrival {
             at: cx.at,

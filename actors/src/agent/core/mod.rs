@@ -51,10 +51,6 @@ mod workers;
 mod write_ahead;
 mod writes;
 
-pub use crate::compat::core::{
-    Agent, AnyEffect, AnyInput, Effect, EffectExt, Input, InputExt, NewEra, Record, Request, Setup,
-    WorkerEvent,
-};
 pub(crate) use agent::AgentCore;
 use context::Context;
 pub use context::Identity;

@@ -101,12 +101,6 @@ impl AgentCore {
         self.shutdown.has_begun()
     }
 
-    /// The kind of the outcome in `Effect::Exit`.
-    #[must_use]
-    pub fn failure_kind(&self) -> FailureKind {
-        self.shutdown.kind()
-    }
-
     /// A write that keeps failing, on this node or another.
     #[must_use]
     pub fn storage_error(&self) -> Option<&StorageError> {

@@ -9,7 +9,7 @@ use job::{
     incident::{History, LastStep},
     leader::Moment,
     unstable::{
-        AgentMessage, Command, Heartbeat, JobState, NewPlan,
+        AgentMessage, Command, Heartbeat, JobState,
         record::{Curve, Forecast, NodeTime, Observation, Overview, Point, Score, Validations},
     },
 };
@@ -96,14 +96,13 @@ impl Context {
     fn observe_losses(&mut self, beat: &Heartbeat) {
         let job = &self.job;
         let curve = &mut self.time.curve;
-        if let Some(progress) = beat.report.workers.iter().find_map(|worker| worker.progress) {
+        if let Some(progress) = beat.workers.iter().find_map(|worker| worker.progress) {
             let point = Point::new(job.era, &progress, self.at.clock);
             if curve.is_new(&point) && job.is_official(job.era, point.generation, point.step) {
                 curve.push(point);
             }
         }
-        let has_rank_0 =
-            job.sealed_members.first().is_some_and(|first| first.node == beat.report.node);
+        let has_rank_0 = job.sealed_members.first().is_some_and(|first| first.node == beat.node);
         if let Some((step, loss)) = beat.validation
             && has_rank_0
             && curve.points().last().is_some_and(|last| last.step >= step)
@@ -148,7 +147,7 @@ impl Context {
     pub(super) fn timestamp_plans(&self, commands: &mut [Command]) {
         let Some(last) = self.time.clock.last_step() else { return };
         for command in commands {
-            let Command::Plan(NewPlan { plan, .. }) = command else { continue };
+            let Command::Plan(plan) = command else { continue };
             plan.last_step = last.at.max(self.job.incidents.until()).min(plan.at);
             // Training stopped before this process started. Equal times mark the job as down since.
             if plan.failure && self.time.clock.is_before_start(plan.last_step) {

@@ -103,12 +103,6 @@ struct Worker {
     suspicion: Suspicion,
     watchdog: Watchdog,
     findings: Findings,
-    /// The worker has sent [`FromWorker::HandsOver`], which workers of older releases do not.
-    hands_over: bool,
-    /// The worker has sent [`FromWorker::ProbesLinks`].
-    probes_links: bool,
-    /// The worker has sent [`FromWorker::ChecksLoads`].
-    checks_loads: bool,
     read_stall: Duration,
     upload: Option<transfers::ShardWrite>,
     /// The checkpoint named in the latest [`ToWorker::Outlook`], if the worker has asked for one.
@@ -261,20 +255,15 @@ impl Workers {
         }
     }
 
-    /// Sends each worker the plan and the seal that it lacks, without the features that it has not
-    /// announced. Forgets the failures and the lost workers that the job no longer needs.
+    /// Sends each worker the plan and the seal that it lacks. Forgets the failures and the lost
+    /// workers that the job no longer needs.
     pub(super) fn reconcile(&mut self, cx: &mut Context) {
         for (id, worker) in self.running.iter_mut().filter(|(_, worker)| worker.suspicion.listens())
         {
             let Some(name) = cx.worker_ref(*id) else { continue };
-            for mut order in catch_up(&mut worker.supervised, &cx.job, &name) {
-                match &mut order {
-                    ToWorker::Plan(assignment) => {
-                        worker.pending_plan = Some(assignment.plan.generation);
-                        assignment.probes_links &= worker.probes_links;
-                    }
-                    ToWorker::Seal { leavers, .. } if !worker.hands_over => *leavers = None,
-                    _ => {}
+            for order in catch_up(&mut worker.supervised, &cx.job, &name) {
+                if let ToWorker::Plan { plan, .. } = &order {
+                    worker.pending_plan = Some(plan.generation);
                 }
                 cx.tell(*id, order);
             }
@@ -300,7 +289,6 @@ impl Workers {
             worker.check_silence(cx, late);
             worker.findings.tick(cx, worker.supervised.rank_in(cx.job.generation()));
             let watched = worker.supervised.report.state == WorkerState::Ready
-                && worker.watchdog.has_samples()
                 && worker.suspicion.why.is_none();
             if watched {
                 sealing = sealing.max(worker.pending_plan);
@@ -318,7 +306,7 @@ impl Workers {
     /// Tells the ranks to abandon their step, which may outlast a preemption notice (STOP-1).
     pub(super) fn hurry(&self, cx: &mut Context, generation: Generation) {
         for (id, worker) in &self.running {
-            if worker.pending_plan == Some(generation) && worker.watchdog.has_samples() {
+            if worker.pending_plan == Some(generation) {
                 cx.tell(*id, ToWorker::Hurry);
             }
         }
@@ -362,9 +350,6 @@ impl Workers {
                     suspicion: Suspicion::new(cx.now()),
                     watchdog: Watchdog::default(),
                     findings: Findings::default(),
-                    hands_over: false,
-                    probes_links: false,
-                    checks_loads: false,
                     read_stall: Duration::ZERO,
                     upload: None,
                     outlook: None,

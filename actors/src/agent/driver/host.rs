@@ -12,7 +12,7 @@ use super::{
 };
 use crate::agent::{
     core::{AgentCore, notice::Notice},
-    ending::{Ended, Ending, Error, Outcome, Wish},
+    ending::{Ended, Error, Outcome, Wish},
     joining::Entered,
     options::Options,
 };
@@ -38,7 +38,7 @@ impl Host {
         entered: Entered,
         stop_requests: Arc<Mutex<mpsc::Receiver<Wish>>>,
         notices: mpsc::Sender<Notice>,
-    ) -> Result<Option<Ending>, Error> {
+    ) -> Result<Option<Ended>, Error> {
         let group = entered.member.group.clone();
         let control = entered.endpoint.control.clone();
         let (mut era, sources) = EraState::new(options, entered, notices)?;
@@ -55,11 +55,11 @@ impl Host {
         let (reply, exited) = oneshot::channel();
         let _ = actor.0.send_message(Message::Begin(Box::new(era), reply));
         let mut feeders = feeders::spawn(&actor.0, sources, stop_requests);
-        let ending = match exited.await {
+        let ended = match exited.await {
             Ok(mut era) => {
-                let ending = era.take_ending().await;
-                if let Some(ending) = &ending {
-                    era.history.close(&era.core, ending.ended.speaks).await;
+                let ended = era.take_ending().await;
+                if let Some(ended) = &ending {
+                    era.history.close(&era.core, ended.speaks).await;
                 }
                 self.commands = era.commands.map(|commands| commands.swap_backlog(&mut era.core));
                 self.previous = ending.is_none().then_some((actor, era.core));
@@ -68,14 +68,14 @@ impl Host {
             // The actor failed, which killed its workers. The job treats that as a lost node.
             Err(_) => {
                 let outcome = Outcome::Fenced("its agent panicked".into());
-                Some(Ending::of_no_kind(Ended { outcome, state: None, speaks: false }))
+                Some(Ended { outcome, state: None, speaks: false })
             }
         };
 
         feeders.shutdown().await;
         group.stop().await;
         control.close(CLOSE_TIMEOUT).await;
-        Ok(ending)
+        Ok(ended)
     }
 
     /// Hands the remaining checkpoint commands to their thread, after the last era.

@@ -30,7 +30,7 @@ use crate::{
             io::{Effect, Input, Record, Setup, WorkerEvent},
             notice::Notice,
         },
-        ending::{Ended, Ending, Error},
+        ending::{Ended, Error},
         folder::{job_status, probe, storage::TaskResult, survivors},
         joining::{
             Entered,
@@ -254,10 +254,9 @@ impl EraState {
 
     /// How the core has exited: `None` if a newer era follows. Cancels the background work, so that
     /// no result of this era reaches the next.
-    pub(super) async fn take_ending(&mut self) -> Option<Ending> {
+    pub(super) async fn take_ending(&mut self) -> Option<Ended> {
         self.tasks.shutdown().await;
-        let kind = self.core.failure_kind();
-        self.exit.take().flatten().map(|ended| Ending { ended, kind })
+        self.exit.take().flatten()
     }
 
     fn handle(&mut self, myself: &ActorRef<Message>, processes: &Processes, message: Message) {

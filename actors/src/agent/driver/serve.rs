@@ -9,9 +9,9 @@ use super::{command_queue::Client, host::Host};
 use crate::{
     agent::{
         core::notice::Notice,
-        ending::{Ended, Ending, Error, Outcome, Wish},
+        ending::{Ended, Error, Outcome, Wish},
         folder::{ledger, restart},
-        joining::{self, Entered, Occasion, policy::EntryPolicy},
+        joining::{self, Entered, Occasion, policy::Policy},
         options::Options,
     },
     breakpoint, clock,
@@ -22,24 +22,24 @@ use crate::{
 /// cannot start.
 pub async fn serve(
     options: Options,
-    policy: &dyn EntryPolicy,
+    policy: &dyn Policy,
     wishes: mpsc::Receiver<Wish>,
     notices: mpsc::Sender<Notice>,
     commands: Option<Client>,
-) -> Result<Ending, Error> {
+) -> Result<Ended, Error> {
     let mut agent = Host::new(commands);
-    let ending = serve_eras(&mut agent, options, policy, wishes, notices).await?;
-    agent.close(&ending.ended);
-    Ok(ending)
+    let ended = serve_eras(&mut agent, options, policy, wishes, notices).await?;
+    agent.close(&ended);
+    Ok(ended)
 }
 
 async fn serve_eras(
     agent: &mut Host,
     options: Options,
-    policy: &dyn EntryPolicy,
+    policy: &dyn Policy,
     wishes: mpsc::Receiver<Wish>,
     notices: mpsc::Sender<Notice>,
-) -> Result<Ending, Error> {
+) -> Result<Ended, Error> {
     log_context::change(|context| context.node = Some(options.node.clone()));
     crate::open_files::raise_limit();
     let wishes = Arc::new(tokio::sync::Mutex::new(wishes));
@@ -62,28 +62,26 @@ async fn serve_eras(
             ControlFlow::Continue(entered) => entered,
             ControlFlow::Break(outcome) => {
                 let ended = Ended { outcome, state: None, speaks: options.founds };
-                return Ok(Ending::of_no_kind(ended));
+                return Ok(ended);
             }
         };
         let folder = Arc::clone(&entered.checkpoints);
         let boot = entered.endpoint.control.boot();
         let served = agent.serve(options.clone(), entered, Arc::clone(&wishes), notices.clone());
-        let Some(ending) = served.await? else {
+        let Some(ended) = served.await? else {
             occasion = Occasion::NewEra(folder);
             continue;
         };
         // A node that was suspended may read its eviction after the others have finished.
-        if matches!(ending.ended.outcome, Outcome::Fenced(_))
+        if matches!(ended.outcome, Outcome::Fenced(_))
             && is_finished(Arc::clone(&folder), options.timeouts.budget).await
         {
             _ = notices
                 .try_send(Notice::Warning("the ledger says that the job is finished".into()));
-            return Ok(Ending::of_no_kind(Ended { outcome: Outcome::Finished, ..ending.ended }));
+            return Ok(Ended { outcome: Outcome::Finished, ..ended });
         }
-        let ended = &ending.ended;
-        let Some(state) = ended.state.clone() else { return Ok(ending) };
-        let retries =
-            matches!(ended.outcome, Outcome::Failed(..)) && policy.retries(&state.to_released());
+        let Some(state) = ended.state.clone() else { return Ok(ended) };
+        let retries = matches!(ended.outcome, Outcome::Failed(..)) && policy.retries(&state);
         // One node, the one that prints the job's summary, records the end in the folder.
         if ended.speaks {
             breakpoint::Point::Ending.pass();
@@ -92,7 +90,7 @@ async fn serve_eras(
             let _ = tokio::time::timeout(options.timeouts.reform, recorded).await;
         }
         if !retries {
-            return Ok(ending);
+            return Ok(ended);
         }
         occasion = Occasion::Retry;
     }
@@ -101,7 +99,7 @@ async fn serve_eras(
 /// GRAY-1: between two eras the workers hold state, so a failing disk is waited out.
 async fn enter_with_retries(
     options: &Options,
-    policy: &dyn EntryPolicy,
+    policy: &dyn Policy,
     occasion: &Occasion,
     notices: &mpsc::Sender<Notice>,
 ) -> Result<ControlFlow<Outcome, Entered>, Error> {

@@ -63,19 +63,6 @@ pub fn recorded(commits: Vec<Commit>) -> BTreeMap<Step, CheckpointRecord> {
     commits.into_iter().map(record).collect()
 }
 
-/// Writes a committed checkpoint's ledger record and gives it its name.
-///
-/// # Errors
-/// When a newer era was begun, or the folder cannot be read or written.
-#[deprecated(note = "use `roll_forward`, which keeps older unpublished checkpoints")]
-pub fn publish(folder: &Folder, step: Step, record: &CheckpointRecord) -> Result<PathBuf, String> {
-    let commit = commit_of(folder, step, record).map_err(Doubt::why)?;
-    let path = record_one(folder, &commit, None)?;
-    // Saves of earlier steps that somebody did not live to complete.
-    folder.recover().map_err(|error| error.to_string())?;
-    Ok(path)
-}
-
 fn record_one(folder: &Folder, commit: &Commit, marks: Option<&Marks>) -> Result<PathBuf, String> {
     // A node that was paused may name a checkpoint that has long been deleted.
     let staged = folder.stage_dir(&commit.stage).exists("").map_err(|error| error.to_string())?;

@@ -14,7 +14,7 @@ use job::{
     plan::Timestamp,
     reforming::Begun,
     unstable::JobState,
-    witness::Sight,
+    unstable::quorum::Sight,
 };
 use transport::control::{Fingerprint, JoinToken};
 

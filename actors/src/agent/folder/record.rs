@@ -57,7 +57,7 @@ impl JobRecord {
         let latest = shared.latest.filter(|(owner, _)| *owner == job);
         let latest = latest.map(|(_, latest)| latest).unwrap_or_default();
 
-        let written = history.as_ref().and_then(Overview::recorded_in).into_iter();
+        let written = history.as_ref().and_then(|it| it.overview.as_deref()).into_iter();
         let newest = written.chain(&latest.overview).max_by_key(|overview| overview.version());
         let mut overview = match newest {
             Some(newest) => newest.clone(),
@@ -109,7 +109,7 @@ impl JobRecord {
         if let Some(history) = &mut history {
             // The history is written only when something happens, so it lacks a wait in progress.
             history.incidents.observe(latest.last_step);
-            let at_last_write = Overview::recorded_in(history);
+            let at_last_write = history.overview.as_deref();
             if at_last_write.is_some_and(|then| then.condition != Condition::Training) {
                 let has_quorum = true;
                 history.incidents.pass_time(overview.at, has_quorum);
@@ -122,7 +122,7 @@ impl JobRecord {
     #[must_use]
     pub fn of_ended(history: History) -> Option<Self> {
         let mut overview =
-            Overview::recorded_in(&history).filter(|last| last.condition.has_ended())?.clone();
+            history.overview.as_deref().filter(|last| last.condition.has_ended())?.clone();
         overview.expire_restart(clock::timestamp());
         Some(Self {
             job: history.job,

@@ -7,7 +7,7 @@ use dcp::{
 use job::{
     Era, Step,
     divergence::Divergence,
-    failure::{FailureKind, legacy},
+    failure::FailureKind,
     reforming::Pulse,
     state::{Phase, hex},
     timeouts::Timeouts,
@@ -197,7 +197,7 @@ impl End {
     }
 
     fn kind(&self) -> Option<FailureKind> {
-        self.kind.or_else(|| self.failure.as_deref().map(legacy::fatal_error))
+        self.kind.or_else(|| self.failure.as_deref().map(job::stored::failure_kind))
     }
 }
 

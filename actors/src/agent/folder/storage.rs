@@ -13,8 +13,8 @@ use job::{
     reforming::Pulse,
     report::ShardSaved,
     state::{CheckpointRecord, Phase},
+    unstable::quorum::Sight,
     unstable::{Command, JobState},
-    witness::Sight,
 };
 
 use super::{

@@ -36,7 +36,7 @@ use super::{
 use endpoint::Endpoint;
 use home::Home;
 use member::Member;
-use policy::EntryPolicy;
+use policy::Policy;
 use route::{Arrival, Route};
 
 /// Why a node enters.
@@ -65,16 +65,16 @@ pub(crate) struct Entered {
     pub(crate) seeds: Vec<String>,
     /// Where the voters listen, according to the node that admitted this one.
     pub(crate) voters: Vec<SocketAddr>,
-    /// See [`EntryPolicy::may_resume`].
+    /// See [`Policy::may_resume`].
     pub(crate) may_resume: bool,
-    /// See [`EntryPolicy::validation_work`].
+    /// See [`Policy::validation_work`].
     pub(crate) validation_work: f64,
 }
 
 /// Makes this node a member of its job's control group, or breaks with the agent's outcome.
 pub(crate) async fn enter(
     options: &Options,
-    policy: &dyn EntryPolicy,
+    policy: &dyn Policy,
     occasion: &Occasion,
     notices: &mpsc::Sender<Notice>,
 ) -> Result<ControlFlow<Outcome, Entered>, Error> {

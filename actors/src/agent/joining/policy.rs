@@ -20,7 +20,7 @@ pub trait Policy: Send + Sync {
     fn revise(&self, job: &Previous) -> Result<Revision, String>;
 
     /// Whether a job that has just ended like this restarts without a new command.
-    fn retries(&self, job: &job::state::JobState) -> bool;
+    fn retries(&self, job: &JobState) -> bool;
 
     /// Whether a job that finished before its configured last step was ended there by its trainer.
     fn stopped_early(&self, _job: &Previous) -> bool {
@@ -31,10 +31,7 @@ pub trait Policy: Send + Sync {
     fn ignored(&self, _job: &Previous) -> Option<String> {
         None
     }
-}
 
-/// A [`Policy`] with further checks for the moment when this node enters a job.
-pub trait EntryPolicy: Policy {
     /// The error of a node whose configuration has this `difference` from the job's.
     fn mismatch(&self, difference: String) -> String {
         format!(
@@ -87,7 +84,7 @@ impl Revision {
 /// Refuses a node whose configuration differs from the job's.
 pub(super) fn check_configuration(
     options: &Options,
-    policy: &dyn EntryPolicy,
+    policy: &dyn Policy,
     state: &JobState,
 ) -> Result<(), Error> {
     if state.spec.config_digest == options.proposal.config_digest {

@@ -19,7 +19,7 @@ use super::{
     home,
     join::Joiner,
     knocking::Knocking,
-    policy::EntryPolicy,
+    policy::Policy,
 };
 use crate::{
     agent::{
@@ -53,7 +53,7 @@ pub(super) enum Route {
 
 pub(super) struct Arrival<'a> {
     pub(super) options: &'a Options,
-    pub(super) policy: &'a dyn EntryPolicy,
+    pub(super) policy: &'a dyn Policy,
     pub(super) notices: &'a mpsc::Sender<Notice>,
     pub(super) endpoint: &'a Endpoint,
     pub(super) folder: &'a Folder,

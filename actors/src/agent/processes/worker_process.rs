@@ -13,7 +13,7 @@ use std::{
 
 use job::{
     WorkerId,
-    unstable::{Assignment, FromWorker, ToWorker},
+    unstable::{FromWorker, ToWorker},
 };
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef};
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
@@ -50,6 +50,7 @@ pub(crate) enum Message {
     RecordStacks(Cause),
     FromWorker(FromWorker),
     PipeClosed,
+    OtherRelease(String),
     Dying,
     Died(std::io::Result<ExitStatus>),
     #[cfg(test)]
@@ -73,6 +74,9 @@ pub(crate) struct State {
     place: Place,
     /// The lifeline's count at the latest fetch.
     dumps: u32,
+    program: PathBuf,
+    /// Why the process was killed for being of another release.
+    refusal: Option<String>,
 }
 
 /// A running worker, as its agent holds it.
@@ -122,7 +126,7 @@ impl WorkerProcess {
     pub(crate) async fn start(
         Arguments { worker, program, start, agent }: Arguments,
     ) -> Result<(), String> {
-        let log = program.log.clone();
+        let paths = (program.path.clone(), program.log.clone());
         let supervisor = agent.cell();
         let spawn = move || {
             let oom = OomMonitor::new(&program.log);
@@ -133,7 +137,7 @@ impl WorkerProcess {
             .map_err(|error| error.to_string())?
             .map_err(|error| error.to_string())?;
         let prepared =
-            prepare(started, oom, worker, log, agent).map_err(|error| error.to_string())?;
+            prepare(started, oom, worker, paths, agent).map_err(|error| error.to_string())?;
         prepared.state.outbox.try_send(start).map_err(|error| error.to_string())?;
         let spawned = Actor::spawn_linked(None, Self, prepared, supervisor).await;
         spawned.map(drop).map_err(|error| error.to_string())
@@ -149,7 +153,7 @@ fn prepare(
     Started { mut child, stream, lifeline }: Started,
     oom: OomMonitor,
     worker: WorkerId,
-    log: PathBuf,
+    (program, log): (PathBuf, PathBuf),
     agent: Supervisor,
 ) -> std::io::Result<Prepared> {
     let parts = (|| {
@@ -188,6 +192,8 @@ fn prepare(
         place,
         dumps,
         planned: place,
+        program,
+        refusal: None,
     };
     Ok(Prepared { state, receiver })
 }
@@ -209,6 +215,10 @@ impl Actor for WorkerProcess {
         state.tell(WorkerEvent::Spawned { pid: state.pid, log: state.log.display().to_string() });
         let mailbox = myself.clone();
         tokio::spawn(async move {
+            if let Some(why) = receiver.check_greeting().await {
+                let _ = mailbox.send_message(Message::OtherRelease(why));
+                return;
+            }
             let unreadable =
                 |error: &std::io::Error| tracing::error!(%error, "{}", pipe::OTHER_BUILD);
             while let Ok(Some(message)) = receiver.receive().await.inspect_err(unreadable) {
@@ -244,7 +254,7 @@ impl Actor for WorkerProcess {
         match message {
             Message::Send(message) => {
                 match &message {
-                    ToWorker::Plan(Assignment { plan, rank: rank @ Some(_), .. }) => {
+                    ToWorker::Plan { plan, rank: rank @ Some(_) } => {
                         state.planned = (plan.generation, *rank)
                     }
                     ToWorker::Seal { seal, .. } if seal.generation == state.planned.0 => {
@@ -276,6 +286,14 @@ impl Actor for WorkerProcess {
             }
             // A worker without a pipe cannot be told anything (LIVE-2).
             Message::PipeClosed => state.kill(),
+            Message::OtherRelease(why) => {
+                state.refusal = Some(format!(
+                    "{} {why}: install the same release, or rebuild the worker with it",
+                    state.program.display()
+                ));
+                state.kill();
+            }
+            Message::Dying if state.refusal.is_some() => {}
             Message::Dying => {
                 // Certain by then, whoever wrote into the page.
                 state.kill();
@@ -284,17 +302,18 @@ impl Actor for WorkerProcess {
             }
             Message::Died(status) => {
                 state.collect(Order::Fetch);
-                state.tell(match status {
-                    Ok(status) if status.code() == Some(NOT_LOADED) => {
+                state.tell(match (status, state.refusal.clone()) {
+                    (_, Some(why)) => WorkerEvent::NotLoaded(why),
+                    (Ok(status), None) if status.code() == Some(NOT_LOADED) => {
                         let log = state.log.clone();
                         WorkerEvent::NotLoaded(
                             tokio::task::spawn_blocking(move || loader_error(&log)).await?,
                         )
                     }
-                    Ok(status) => {
+                    (Ok(status), None) => {
                         WorkerEvent::Exited(state.with_reason(describe(status, &state.oom)))
                     }
-                    Err(error) => {
+                    (Err(error), None) => {
                         WorkerEvent::Exited(Death::crash(format!("cannot be waited for: {error}")))
                     }
                 });
@@ -375,7 +394,6 @@ fn describe(status: ExitStatus, oom: &OomMonitor) -> Death {
             Ok(signal) => Death::crash(signal.as_str()),
             Err(_) => Death::crash(format!("signal {signal}")),
         },
-        (None, Some(crate::worker::FENCED)) => Death::blameless("exited because its lease expired"),
         (None, Some(crate::worker::STUCK)) => Death::crash("exited because its GPU hangs"),
         (None, Some(code)) => Death { status: format!("exit code {code}"), is_crash: code != 0 },
         (None, None) => Death::crash("ended"),

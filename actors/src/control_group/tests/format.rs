@@ -5,16 +5,15 @@ use std::{fs, net::SocketAddr, path::Path};
 use job::{
     admission::TokenChange,
     codec,
-    entry::Entry,
     failure::FailureKind,
     plan::{Purpose, Restore, Stop},
     reforming::Pulse,
     spec::Sharding,
-    state::{JobState, Phase, Standing},
+    state::{Phase, Standing},
+    stored::{Annotated, Entry, SnapshotHead, Stored},
     unstable::{
         PlanCause,
         hosts::{Cause, HostChange},
-        log::{Annotated, Stored},
     },
 };
 use serde_reflection::{Format, Tracer, TracerConfig};
@@ -46,7 +45,7 @@ fn schema() -> String {
         Stored,
         Annotated,
         Entry,
-        JobState,
+        SnapshotHead,
         Founding,
         Identity,
         Client,
@@ -55,7 +54,7 @@ fn schema() -> String {
     );
     // Private enums: each pass over their owner reaches one more variant.
     while tracer.check_incomplete_enum("Doing").is_some() {
-        trace!(JobState);
+        trace!(SnapshotHead);
     }
     while tracer.check_incomplete_enum("Packed").is_some() {
         trace!(Entry);

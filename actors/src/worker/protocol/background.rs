@@ -141,7 +141,7 @@ mod tests {
         report::Digests,
         shares::Shares,
         spec::{JobSpec, Sharding},
-        unstable::{Assignment, ToWorker},
+        unstable::ToWorker,
     };
 
     use super::*;
@@ -156,21 +156,14 @@ mod tests {
         let node = NodeId::new("n1").expect("a valid name");
         let worker = WorkerRef { node, incarnation: Incarnation(1), worker: WorkerId(1) };
         let plan = Plan {
-            era: Era(0),
             generation: Generation(generation),
             members: vec![Member { worker, slot: 0, pid: 1, address: ([127, 0, 0, 1], 1).into() }],
             shares: Some(Shares::even(1, 1)),
-            key: [0; 32],
             stop,
-            purpose: Purpose::Train,
-            reason: String::new(),
             failure: false,
-            reached: Step(0),
-            last_step: Timestamp(0),
-            noticed: Timestamp(0),
-            at: Timestamp(0),
+            ..job::unstable::era::empty_plan(Era(0), Timestamp(0))
         };
-        Input::Agent(ToWorker::Plan(Assignment::new(plan, Some(0))))
+        Input::Agent(ToWorker::Plan { plan: Box::new(plan), rank: Some(0) })
     }
 
     /// A worker in its first step, with a lease until the second 10.

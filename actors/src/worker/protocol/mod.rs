@@ -21,12 +21,11 @@ use job::{
     Era, Generation, Step,
     activity::{Activity, Phase},
     failure::FailureKind,
-    message::Broken,
     plan::{Plan, Purpose, Restore, Shard, Stop},
     report::{Position, ResumeTiming, Sealed},
     spec::{JobSpec, SELF_MANAGED},
     storage::Retry,
-    unstable::{Assignment, FromWorker, JobSettings, ToWorker},
+    unstable::{Broken, FromWorker, JobSettings, PlanCause, ToWorker},
 };
 
 use super::{STUCK, Settings};
@@ -210,8 +209,6 @@ impl Protocol {
         match input {
             Input::Built(settings, address) => {
                 (self.settings, self.state) = (Some(settings), State::Idle);
-                // Asks the agent to name the leaving ranks in each seal.
-                self.report(FromWorker::HandsOver);
                 self.report(FromWorker::Ready { address, digests: settings.digests });
             }
             Input::Agent(message) => self.on_message(message),
@@ -271,10 +268,10 @@ impl Protocol {
                 self.lease_until = self.lease_until.max(Duration::from_micros(until_micros));
                 self.report(FromWorker::Beat);
             }
-            ToWorker::Plan(assignment) => self.on_plan(assignment),
+            ToWorker::Plan { plan, rank } => self.on_plan(plan, rank),
             ToWorker::Seal { seal, leavers } => {
-                self.effects.extend(leavers.clone().map(io::Effect::Leavers));
-                self.on_seal(*seal, leavers.unwrap_or_default());
+                self.effects.push(io::Effect::Leavers(leavers.clone()));
+                self.on_seal(*seal, leavers);
             }
             ToWorker::Hurry => {
                 if let Some(member) = &mut self.member {
@@ -306,13 +303,13 @@ impl Protocol {
         }
     }
 
-    fn on_plan(&mut self, Assignment { mut plan, rank, shards, probes_links }: Assignment) {
-        if probes_links {
+    fn on_plan(&mut self, mut plan: Box<Plan>, rank: Option<u32>) {
+        if plan.cause == Some(PlanCause::BrokenCollective) {
             self.effects.push(io::Effect::ProbeLinks(plan.era, plan.generation));
         }
-        // The shard degree travels in the plan, because `Trainer::enter` cannot gain an argument.
+        // Trainers get the shard degree with their shares.
         if let Some(shares) = &mut plan.shares {
-            shares.set_shards(shards);
+            shares.set_shards(plan.shards);
         }
         if plan.stop == Stop::Now {
             self.abort(format!("generation {} was planned", plan.generation));
@@ -404,9 +401,15 @@ impl Protocol {
             Failure::Fatal(why) => return self.halt_as(kind, why),
             Failure::Damaged(why) => self.report(FromWorker::Unloadable { generation, why }),
             Failure::Aborted => self.accuse(None, "the step was aborted"),
-            Failure::Collective { peer, reason, operations, stuck } => {
+            Failure::Collective { peer, blamed, reason, operations, stuck } => {
                 self.accuse(peer, &reason);
-                self.report(FromWorker::Broke(Broken { generation, rank, reason, operations }));
+                self.report(FromWorker::Broke(Broken {
+                    generation,
+                    rank,
+                    reason,
+                    blamed,
+                    operations,
+                }));
                 if stuck {
                     // GN-2: the GPU may still write to this generation's buffers.
                     return self.exit(STUCK);

@@ -71,6 +71,8 @@ pub enum Failure {
     Collective {
         /// The rank that was lost or late.
         peer: Option<u32>,
+        /// The ranks that the error itself names.
+        blamed: Vec<u32>,
         reason: String,
         /// The flight recorder's last entries.
         operations: Vec<String>,

@@ -138,7 +138,7 @@ mod tests {
         assert!(scenario == draw(1) && scenario.faults != draw(2).faults);
         assert_eq!(scenario.faults.iter().filter(|fault| fault.kind == Kind::Slow).count(), 10);
         assert_eq!(scenario.capacity(), 4);
-        assert_eq!((scenario.faults.len(), scenario.to_released().faults.len()), (31, 30));
+        assert_eq!(scenario.faults.len(), 31);
         assert_eq!((&scenario.faults[0], kinds[3].lasts), (&kinds[3], "8".parse().ok()));
         assert_eq!(Scenario::parse(&toml::to_string(&scenario).unwrap(), None), Ok(scenario));
     }

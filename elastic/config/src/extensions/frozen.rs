@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use job::{
-    estimate::Run,
+    estimate::Estimator,
     mesh::Mesh,
     model::{BaseFormat, Footprint, Outline, Split},
     unstable::cost::Frozen,
@@ -18,7 +18,7 @@ impl Config {
     }
 
     /// [`Self::cost`] without the frozen weights.
-    pub fn trained_cost(&self, mesh: Mesh) -> Result<Run> {
+    pub fn trained_cost(&self, mesh: Mesh) -> Result<Estimator> {
         let run = self.cost(mesh)?;
         if !self.uses_lora() {
             return Ok(run);
@@ -52,21 +52,21 @@ impl Config {
                 dequantized = dequantized.max(size_of::<f32>() * elements / mesh.tensor as usize);
             }
         }
-        let run = Run { compute_bytes: 4, seq_len: 0, ..self.with_parameters(run, &packed) };
-        Some(Frozen { run: run.into(), dequantized: dequantized as f64 })
+        let run = Estimator { compute_bytes: 4, seq_len: 0, ..self.with_parameters(run, &packed) };
+        Some(Frozen { run, dequantized: dequantized as f64 })
     }
 
     /// `run` with the parameters of `outline`, adjusted for expert parallelism. Activations stay.
-    fn with_parameters(&self, run: Run, outline: &Outline) -> Run {
+    fn with_parameters(&self, run: Estimator, outline: &Outline) -> Estimator {
         let Footprint { parameters, embedding, block, head, .. } =
             self.spread(Footprint::of(outline), Some(outline));
-        Run { model: Footprint { parameters, embedding, block, head, ..run.model }, ..run }
+        Estimator { model: Footprint { parameters, embedding, block, head, ..run.model }, ..run }
     }
 }
 
 /// Each adapter keeps its own copy of its input, and a mask with a byte for each element. In return,
 /// nothing keeps the original inputs, which are the `cheap` activations.
-fn count_dropout(run: &mut Run, adapters: &Outline) {
+fn count_dropout(run: &mut Estimator, adapters: &Outline) {
     let (bytes, blocks) = (run.compute_bytes as usize, adapters.blocks.len().max(1));
     let inputs = |are_divided: bool| {
         let factors = adapters.blocks.iter().flatten().filter(|it| it.name.contains(".lora_A."));

@@ -1,7 +1,7 @@
 //! Why a worker, a node or a job ended.
 //!
 //! A [`FailureKind`] travels beside each message, from where the failure arises to where it is
-//! decided on. The message is for the user only. [`legacy`] is the one place that parses it.
+//! decided on. The message is for the user only.
 
 #[cfg(test)]
 mod tests;
@@ -10,13 +10,11 @@ pub(crate) mod worker_errors;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    NodeId,
+    Incarnation, NodeId,
     divergence::Divergence,
     state::Phase,
     unstable::{Event, JobState},
 };
-
-pub use crate::compat::legacy;
 
 /// The class of a failure, on which decisions and exit codes depend. It is stored both by index and
 /// by name, so variants are only appended.
@@ -78,11 +76,11 @@ impl Event {
     #[must_use]
     pub fn failure_kind(&self, state: &JobState) -> Option<FailureKind> {
         match self {
-            Self::NodeEvicted { node, incarnation, cause, .. }
-            | Self::NodeRefused { node, incarnation, cause, .. } => {
-                Some(state.removal_of(node, *incarnation, cause))
+            Self::NodeEvicted { node, incarnation, .. }
+            | Self::NodeRefused { node, incarnation, .. } => {
+                Some(state.removal_of(node, *incarnation))
             }
-            Self::JobFailed { why, .. } => Some(state.failure_of(why)),
+            Self::JobFailed { .. } => Some(state.failure.unwrap_or_default()),
             _ => None,
         }
     }
@@ -92,15 +90,21 @@ impl JobState {
     /// Why the job failed, if it has.
     #[must_use]
     pub fn failure(&self) -> Option<FailureKind> {
-        let Phase::Failed { why, .. } = &self.phase else { return None };
-        Some(self.failure_of(why))
+        matches!(self.phase, Phase::Failed { .. }).then(|| self.failure.unwrap_or_default())
     }
 
     /// Why the newest incarnation of a node was evicted or refused, if it was.
     #[must_use]
     pub fn removal(&self, name: &NodeId) -> Option<FailureKind> {
         let node = self.nodes.get(name)?;
-        Some(self.removal_of(name, node.incarnation, node.fenced()?.0))
+        (!node.is_live()).then(|| self.removal_of(name, node.incarnation))
+    }
+
+    fn removal_of(&self, name: &NodeId, incarnation: Incarnation) -> FailureKind {
+        match self.nodes.get(name).and_then(|node| node.removal) {
+            Some((removed, kind)) if removed == incarnation => kind,
+            _ => FailureKind::Other,
+        }
     }
 
     pub(crate) fn is_quarantined(&self, name: &NodeId) -> bool {

@@ -74,11 +74,11 @@ impl JobState {
     /// Counts a plan that drops a lost machine, before it replaces the current plan.
     pub(crate) fn count_lost_machine(&mut self, plan: &Plan) {
         if self.counts_as_failure(plan) {
-            self.incidents.totals.churn.failures += 1;
-            self.incidents.totals.churn.last_lost = self.lost_machine(plan).map(|node| node.boot);
+            self.incidents.churn.failures += 1;
+            self.incidents.churn.last_lost = self.lost_machine(plan).map(|node| node.boot);
         }
         let could_step = !plan.members.is_empty() && self.committed < self.spec.total_steps;
-        let churn = &mut self.incidents.totals.churn;
+        let churn = &mut self.incidents.churn;
         if churn.meshes == 0 {
             churn.since = plan.at.0;
         }
@@ -90,7 +90,7 @@ impl JobState {
 
     /// The warning for the user while a storm keeps the job from training.
     pub(crate) fn churn_warning(&self, now: Timestamp) -> Option<String> {
-        let churn = &self.incidents.totals.churn;
+        let churn = &self.incidents.churn;
         let what = "nodes are lost faster than the job recovers";
         let count = churn.meshes;
         (churn.probation(now) == Some(Duration::MAX))

@@ -1,18 +1,11 @@
 //! Carries a job's incidents and its accounting of wall time from one era to the next (OBS-1).
 
-use std::sync::Arc;
-
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Accounting, Doing, Incident, Incidents, churn::Churn, pause::Pause, timeline::Timeline,
-};
+use super::{Doing, Incident, timeline::Timeline};
 use crate::{
-    Era, Generation, Incarnation, JobId, Step,
-    failure::worker_errors::WorkerErrors,
-    plan::Timestamp,
-    state::{Phase, preemption::StopCause},
-    unstable::JobState,
+    Era, Generation, JobId, Step, failure::worker_errors::WorkerErrors, hosts::Hosts,
+    overview::Overview, plan::Timestamp, state::Phase, stored::StoredHistory, unstable::JobState,
 };
 
 /// Characters of a job's error that become an incident's cause.
@@ -44,20 +37,24 @@ impl LastStep {
 
 /// The part of a job's state that a later era continues. It is stored as JSON.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
+#[serde(from = "StoredHistory", into = "StoredHistory")]
 pub struct History {
     /// The job.
     pub job: JobId,
     /// When it was created.
     pub founded: Timestamp,
     /// Its incidents and wall time.
-    pub incidents: Incidents,
-    era: Era,
-    generation: Generation,
-    committed: Step,
-    failure: Option<String>,
-    #[serde(default, skip_serializing_if = "WorkerErrors::is_empty")]
-    worker_errors: WorkerErrors,
+    pub incidents: Timeline,
+    /// The job's status when the history was written, if that was recorded.
+    pub overview: Option<Box<Overview>>,
+    pub(crate) era: Era,
+    pub(crate) generation: Generation,
+    pub(crate) committed: Step,
+    pub(crate) failure: Option<String>,
+    pub(crate) worker_errors: WorkerErrors,
+    pub(crate) saved: Option<(Step, Timestamp)>,
+    pub(crate) recovery: Vec<String>,
+    pub(crate) hosts: Hosts,
 }
 
 impl History {
@@ -68,48 +65,9 @@ impl History {
     }
 }
 
-/// The fields of a [`Timeline`] that are stored as JSON only.
-#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Totals {
-    /// How many of the incidents that were dropped from the list were failures.
-    pub(super) forgotten_failures: u64,
-    /// Not zero if the history begins at a checkpoint.
-    pub(super) first_step: Step,
-    /// The past eras in which kept incidents began or ended.
-    eras: Vec<PastEra>,
-    pub(crate) last_step: Option<LastStep>,
-    /// The pauses of the latest incidents that have ended. Shared by the clones of a state.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(super) pauses: Arc<Vec<Pause>>,
-    /// The accounting at the moment when the open (unfinished) incident began.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) before_incident: Option<Accounting>,
-    /// See [`JobState::stop_cause`].
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) stop: Option<StopCause>,
-    /// The first node that was admitted after that stop.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) restarted_by: Option<(Era, Incarnation)>,
-    /// The job has paused because of a preemption, and has taken no step since.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) awaits_replacements: bool,
-    /// Steps may have followed the newest seal that the job knows.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(super) may_have_trained: bool,
-    /// See [`Pause::steps_redone_is_lower_bound`]. This is the value of the open incident.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(super) steps_redone_is_lower_bound: bool,
-    #[serde(skip_serializing_if = "Churn::is_empty")]
-    pub(crate) churn: Churn,
-    /// The latest restarts with other settings, each described with its time.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    revisions: Vec<(Timestamp, String)>,
-}
-
 /// How many incidents of the job had begun and ended by the end of an era.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-struct PastEra {
+pub(crate) struct PastEra {
     era: Era,
     begun: u64,
     ended: u64,
@@ -122,7 +80,8 @@ impl JobState {
         History {
             job: self.spec.job,
             founded: self.founded,
-            incidents: Incidents::of(self),
+            incidents: self.incidents.clone(),
+            overview: self.overview.clone(),
             era: self.era,
             generation: self.generation(),
             committed: self.committed,
@@ -133,12 +92,15 @@ impl JobState {
                 _ => None,
             },
             worker_errors: self.worker_errors.clone(),
+            saved: self.saved,
+            recovery: self.recovery.clone(),
+            hosts: self.hosts.clone(),
         }
     }
 
     /// Notes that the job continues from `step` with these `changes` to its settings, if any.
     pub fn note_revision(&mut self, at: Timestamp, step: Step, changes: &[String]) {
-        let revisions = &mut self.incidents.totals.revisions;
+        let revisions = &mut self.incidents.revisions;
         if !changes.is_empty() {
             let text = format!("Restarted from step {step}: {}", changes.join("; "));
             revisions.push((at, text.chars().take(MAX_REVISION).collect()));
@@ -151,7 +113,10 @@ impl JobState {
     pub fn continue_history(&mut self, past: History, cause: &str, at: Timestamp) {
         let History { era, generation, committed, failure, .. } = past;
         self.founded = past.founded;
-        past.incidents.pass_on(self);
+        self.incidents = past.incidents;
+        self.saved = past.saved;
+        self.recovery = past.recovery;
+        self.hosts = past.hosts;
         self.worker_errors = past.worker_errors;
         self.worker_errors.on_new_era();
         let saved = self.saved_step();
@@ -159,7 +124,7 @@ impl JobState {
         let last = incidents.last_step();
         incidents.observe(last);
         // The history of a job that has not ended may lack its last seals.
-        incidents.totals.may_have_trained |= incidents.doing != Doing::Ended;
+        incidents.may_have_trained |= incidents.doing != Doing::Ended;
         let reached = last.map_or(committed, |last| last.step.max(committed));
         let cause = match incidents.doing {
             Doing::Training => Some(cause),
@@ -185,7 +150,7 @@ impl JobState {
     pub fn eras_of_incident(&self, index: usize) -> (Era, Era) {
         let number = self.incidents.forgotten + index as u64;
         let first = |count: fn(&PastEra) -> u64| {
-            let past = self.incidents.totals.eras.iter().find(|past| number < count(past));
+            let past = self.incidents.eras.iter().find(|past| number < count(past));
             past.map_or(self.era, |past| past.era)
         };
         (first(|past| past.begun), first(|past| past.ended))
@@ -197,7 +162,7 @@ impl Timeline {
     #[must_use]
     pub fn counts(&self) -> (u64, u64) {
         let kept = self.list.iter().filter(|incident| incident.failure).count() as u64;
-        let failures = self.totals.forgotten_failures + kept;
+        let failures = self.forgotten_failures + kept;
         (failures, (self.forgotten + self.list.len() as u64).saturating_sub(failures))
     }
 
@@ -216,19 +181,19 @@ impl Timeline {
     /// The step at which the accounting begins.
     #[must_use]
     pub fn first_step(&self) -> Step {
-        self.totals.first_step
+        self.first_step
     }
 
     /// The latest step that was passed to [`Self::observe`].
     #[must_use]
     pub fn last_step(&self) -> Option<LastStep> {
-        self.totals.last_step
+        self.last_step
     }
 
     /// Records a step and counts the time up to it. Only for a copy of the replicated state.
     pub fn observe(&mut self, last: Option<LastStep>) {
         let Some(last) = last.max(self.last_step()) else { return };
-        self.totals.last_step = Some(last);
+        self.last_step = Some(last);
         if self.doing == Doing::Training {
             self.accounting.productive += self.advance(last.at);
         }
@@ -252,7 +217,7 @@ impl Timeline {
                 open.committed = open.committed.max(reached);
             }
             None => {
-                self.totals.before_incident = Some(self.accounting);
+                self.before_incident = Some(self.accounting);
                 let before = self.mesh.clone();
                 self.push(Incident::new(cause, from, before, reached, self.until()));
             }
@@ -262,7 +227,7 @@ impl Timeline {
     /// The latest restarts with other settings, oldest first.
     #[must_use]
     pub fn revisions(&self) -> &[(Timestamp, String)] {
-        &self.totals.revisions
+        &self.revisions
     }
 
     fn end_era(&mut self, era: Era) {
@@ -271,7 +236,7 @@ impl Timeline {
         // An open incident goes on in the next era, which counts generations from 0.
         let open = self.open_incident().map(|open| open.to = Generation(0));
         let ended = begun - u64::from(open.is_some());
-        let eras = &mut self.totals.eras;
+        let eras = &mut self.eras;
         if eras.last().is_none_or(|last| (last.begun, last.ended) != (begun, ended)) {
             eras.push(PastEra { era, begun, ended });
         }

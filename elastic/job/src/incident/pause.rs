@@ -58,7 +58,7 @@ impl Timeline {
         let is_open = self.list.last().is_some_and(|last| last.resumed.is_none());
         let closed = self.list.len() - usize::from(is_open);
         // Only the latest closed incidents have stored pauses, so the lists align at their ends.
-        let pauses = &self.totals.pauses;
+        let pauses = &self.pauses;
         self.list.iter().enumerate().map(move |(index, incident)| {
             let known = match closed - index {
                 0 => self.open_pause(),
@@ -69,21 +69,21 @@ impl Timeline {
     }
 
     pub(crate) fn last_pause(&self) -> Option<Pause> {
-        self.totals.pauses.last().copied()
+        self.pauses.last().copied()
     }
 
     /// Ends the open incident's pause. `first_step` is the part of `startup` that was a step.
     pub(super) fn close_pause(&mut self, first_step: u64) {
         let Some(mut pause) = self.open_pause() else { return };
         pause.phases.startup = pause.phases.startup.saturating_sub(first_step);
-        self.totals.before_incident = None;
-        let pauses = Arc::make_mut(&mut self.totals.pauses);
+        self.before_incident = None;
+        let pauses = Arc::make_mut(&mut self.pauses);
         pauses.push(pause);
         pauses.drain(..pauses.len().saturating_sub(self.list.len()));
     }
 
     fn open_pause(&self) -> Option<Pause> {
-        let before = self.totals.before_incident?;
+        let before = self.before_incident?;
         let since =
             |kind: fn(&Accounting) -> u64| kind(&self.accounting).saturating_sub(kind(&before));
         let phases = Accounting {
@@ -97,7 +97,7 @@ impl Timeline {
             stopped: since(|time| time.stopped),
             ..Accounting::default()
         };
-        let steps_redone_is_lower_bound = self.totals.steps_redone_is_lower_bound;
-        Some(Pause { phases, stop: self.totals.stop, steps_redone_is_lower_bound })
+        let steps_redone_is_lower_bound = self.steps_redone_is_lower_bound;
+        Some(Pause { phases, stop: self.stop, steps_redone_is_lower_bound })
     }
 }

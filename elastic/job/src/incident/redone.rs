@@ -26,7 +26,7 @@ impl JobState {
         let is_behind = self.origin.as_ref().is_some_and(|origin| origin.is_behind);
         let incident = self.incidents.open_incident();
         let may_lose = incident.is_some_and(|open| open.failure || open.steps_redone > 0);
-        let totals = &mut self.incidents.totals;
+        let totals = &mut self.incidents;
         let is_unknown = misses_rank || is_behind || (totals.may_have_trained && !has_old_rank);
         totals.steps_redone_is_lower_bound |= may_lose && is_unknown;
         totals.may_have_trained = !self.sealed_to_save;

@@ -2,24 +2,21 @@
 
 use proptest::prelude::*;
 
-use super::{
-    timeline::{LIMIT, Timeline},
-    *,
-};
+use super::{timeline::LIMIT, *};
 use crate::{
     Era, Incarnation, WorkerId,
-    command::Command,
     plan::{Member, Plan, Purpose, Restore, Seal, Stop, WorkerRef},
     replicated::StateMachine,
     shares::Shares,
     spec::JobSpec,
-    state::{JobState, Phase},
+    state::Phase,
+    unstable::{Command, JobState},
 };
 
 fn job() -> JobState {
     let spec = JobSpec { micro_batches: Some(1), total_steps: Step(100), ..JobSpec::plain() };
     let mut state = JobState::found(spec, Era(1), Timestamp(0));
-    state.apply(Command::Admit {
+    state.execute(Command::Admit {
         node: NodeId::new("n1").expect("a good name"),
         store: crate::StoreId(uuid::Uuid::nil()),
         boot: 1,
@@ -49,6 +46,10 @@ fn plan(state: &JobState, waits: bool, failure: bool, reached: u64, times: [u64;
         stop: Stop::Now,
         purpose: Purpose::Train,
         reason: "because".into(),
+        brief: "because".into(),
+        cause: None,
+        shards: None,
+        is_excused: false,
         failure,
         reached: Step(reached),
         last_step,
@@ -85,21 +86,21 @@ fn check(state: &JobState, expected: &[(&str, u64)]) {
 }
 
 fn pauses(state: &JobState) -> Vec<u64> {
-    Timeline::of(&state.incidents).with_pauses().map(|(_, pause)| pause.micros()).collect()
+    state.incidents.with_pauses().map(|(_, pause)| pause.micros()).collect()
 }
 
 #[test]
 fn obs_1_each_part_of_an_incident_has_its_kind() {
     let mut state = job();
-    state.apply(plan(&state, false, false, 0, [0, 100, 100]));
-    state.apply(seal(&state, 0, 150));
+    state.execute(plan(&state, false, false, 0, [0, 100, 100]));
+    state.execute(seal(&state, 0, 150));
     check(&state, &[("startup", 150)]);
-    state.apply(resume(&state, 1, 1_000, [0; 4]));
+    state.execute(resume(&state, 1, 1_000, [0; 4]));
     check(&state, &[("startup", 1_000)]);
     // Steps until 5000, the loss noticed at 5300, planned at 5310.
-    state.apply(plan(&state, false, true, 40, [5_000, 5_300, 5_310]));
-    state.apply(seal(&state, 38, 5_350));
-    state.apply(resume(&state, 39, 5_650, [0, 20, 30, 100]));
+    state.execute(plan(&state, false, true, 40, [5_000, 5_300, 5_310]));
+    state.execute(seal(&state, 38, 5_350));
+    state.execute(resume(&state, 39, 5_650, [0, 20, 30, 100]));
     check(
         &state,
         &[
@@ -117,8 +118,8 @@ fn obs_1_each_part_of_an_incident_has_its_kind() {
     assert_eq!((incident.steps_redone, incident.restore), (2, Some(Step(38))));
     assert_eq!((incident.from, incident.to), (Generation(1), Generation(2)));
     // Below `min_nodes` for a second.
-    state.apply(plan(&state, true, true, 60, [6_000, 6_000, 6_000]));
-    state.apply(plan(&state, false, false, 0, [6_000, 7_000, 7_000]));
+    state.execute(plan(&state, true, true, 60, [6_000, 6_000, 6_000]));
+    state.execute(plan(&state, false, false, 0, [6_000, 7_000, 7_000]));
     check(
         &state,
         &[
@@ -142,11 +143,11 @@ fn obs_1_each_part_of_an_incident_has_its_kind() {
 fn obs_1_the_step_that_a_join_waits_for_is_productive_unless_it_is_abandoned() {
     for (restore, kind) in [(2, "productive"), (1, "abort")] {
         let mut state = job();
-        state.apply(plan(&state, false, false, 0, [0; 3]));
-        state.apply(seal(&state, 0, 0));
-        state.apply(resume(&state, 1, 100, [0; 4]));
-        state.apply(plan(&state, false, false, 1, [100; 3]));
-        state.apply(seal(&state, restore, 30_100));
+        state.execute(plan(&state, false, false, 0, [0; 3]));
+        state.execute(seal(&state, 0, 0));
+        state.execute(resume(&state, 1, 100, [0; 4]));
+        state.execute(plan(&state, false, false, 1, [100; 3]));
+        state.execute(seal(&state, restore, 30_100));
         check(&state, &[("startup", 100), (kind, 30_000)]);
     }
 }
@@ -154,29 +155,34 @@ fn obs_1_the_step_that_a_join_waits_for_is_productive_unless_it_is_abandoned() {
 #[test]
 fn obs_1_a_job_that_fails_while_it_recovers_did_not_produce() {
     let mut state = job();
-    state.apply(plan(&state, false, false, 0, [0; 3]));
-    state.apply(seal(&state, 0, 0));
-    state.apply(resume(&state, 1, 100, [0; 4]));
-    state.apply(plan(&state, false, true, 1, [100, 100, 100]));
-    state.apply(Command::Fail { why: "enough".into(), final_: true, at: Timestamp(250) });
+    state.execute(plan(&state, false, false, 0, [0; 3]));
+    state.execute(seal(&state, 0, 0));
+    state.execute(resume(&state, 1, 100, [0; 4]));
+    state.execute(plan(&state, false, true, 1, [100, 100, 100]));
+    state.execute(Command::Fail {
+        why: "enough".into(),
+        final_: true,
+        at: Timestamp(250),
+        kind: Default::default(),
+    });
     check(&state, &[("startup", 100), ("abort", 150)]);
 }
 
 #[test]
 fn a_leader_whose_clock_is_behind_takes_no_time_back() {
     let mut state = job();
-    state.apply(plan(&state, false, false, 0, [0, 500, 500]));
-    state.apply(seal(&state, 0, 400));
-    state.apply(resume(&state, 1, 450, [u64::MAX; 4]));
+    state.execute(plan(&state, false, false, 0, [0, 500, 500]));
+    state.execute(seal(&state, 0, 400));
+    state.execute(resume(&state, 1, 450, [u64::MAX; 4]));
     check(&state, &[("startup", 500)]);
 }
 
 /// A job that has trained from 100 on, and applied step 40 at 5,000.
 fn trained() -> JobState {
     let mut state = job();
-    state.apply(plan(&state, false, false, 0, [0; 3]));
-    state.apply(seal(&state, 0, 0));
-    state.apply(resume(&state, 1, 100, [0; 4]));
+    state.execute(plan(&state, false, false, 0, [0; 3]));
+    state.execute(seal(&state, 0, 0));
+    state.execute(resume(&state, 1, 100, [0; 4]));
     state.incidents.observe(Some(LastStep::new(Timestamp(5_000), Step(40), Some(777))));
     state
 }
@@ -187,9 +193,9 @@ fn restarted(old: &JobState) -> JobState {
     let mut new = JobState { founded: Timestamp(8_000), ..job() };
     new.continue_history(serde_json::from_str(&json).expect("JSON"), "lost all", Timestamp(8_000));
     let mut new = JobState::restore(&new.snapshot()).expect("a snapshot");
-    new.apply(plan(&new, false, false, 0, [9_000; 3]));
-    new.apply(seal(&new, 30, 9_000));
-    new.apply(resume(&new, 31, 9_100, [0, 0, 0, 100]));
+    new.execute(plan(&new, false, false, 0, [9_000; 3]));
+    new.execute(seal(&new, 30, 9_000));
+    new.execute(resume(&new, 31, 9_100, [0, 0, 0, 100]));
     new
 }
 
@@ -209,12 +215,17 @@ fn obs_1_a_new_era_continues_the_history_and_its_pause_is_an_incident() {
 #[test]
 fn obs_1_a_restart_is_an_incident_after_a_failure_and_not_after_the_end() {
     let (mut stopped, mut failed, at) = (trained(), trained(), Timestamp(5_000));
-    stopped.apply(Command::StopJob { at });
-    stopped.apply(Command::Stopped { at });
+    stopped.execute(Command::StopJob { at });
+    stopped.execute(Command::Stopped { at });
     let stopped = restarted(&stopped);
     check(&stopped, &[("startup", 1_200), ("productive", 4_900), ("stopped", 3_000)]);
     assert_eq!(stopped.incidents.counts(), (0, 0));
-    failed.apply(Command::Fail { why: "diverged".into(), final_: true, at });
+    failed.execute(Command::Fail {
+        why: "diverged".into(),
+        final_: true,
+        at,
+        kind: Default::default(),
+    });
     let failed = restarted(&failed);
     assert_eq!(
         (&*failed.incidents()[0].cause, failed.incidents.accounting().redo),
@@ -223,7 +234,7 @@ fn obs_1_a_restart_is_an_incident_after_a_failure_and_not_after_the_end() {
 }
 
 fn lower_bounds(state: &JobState) -> Vec<bool> {
-    let pauses = Timeline::of(&state.incidents).with_pauses();
+    let pauses = state.incidents.with_pauses();
     pauses.map(|(_, pause)| pause.steps_redone_is_lower_bound).collect()
 }
 
@@ -239,12 +250,16 @@ fn seal_without_holder(state: &JobState) -> Command {
 fn obs_3_only_a_rank_that_kept_its_state_knows_that_no_step_was_lost() {
     let mut state = trained();
     for has_holder in [true, false, true] {
-        state.apply(plan(&state, false, true, 40, [6_000; 3]));
-        state.apply(if has_holder { seal(&state, 40, 6_000) } else { seal_without_holder(&state) });
+        state.execute(plan(&state, false, true, 40, [6_000; 3]));
+        state.execute(if has_holder {
+            seal(&state, 40, 6_000)
+        } else {
+            seal_without_holder(&state)
+        });
         // A second seal of the same incident learns nothing about the steps before the first.
-        state.apply(plan(&state, false, true, 40, [6_000; 3]));
-        state.apply(seal(&state, 40, 6_000));
-        state.apply(resume(&state, 40, 6_000, [0; 4]));
+        state.execute(plan(&state, false, true, 40, [6_000; 3]));
+        state.execute(seal(&state, 40, 6_000));
+        state.execute(resume(&state, 40, 6_000, [0; 4]));
     }
     assert_eq!(lower_bounds(&state), [false, true, false]);
 }
@@ -254,12 +269,12 @@ fn obs_3_a_restart_knows_the_last_step_only_after_a_recorded_stop() {
     assert_eq!(lower_bounds(&restarted(&trained())), [true]);
     let mut state = trained();
     let at = Timestamp(6_000);
-    state.apply(Command::StopJob { at });
+    state.execute(Command::StopJob { at });
     let Command::Plan(save) = plan(&state, false, false, 30, [6_000; 3]) else { unreachable!() };
-    state.apply(Command::Plan(Plan { purpose: Purpose::SaveAndStop, ..save }));
-    state.apply(seal(&state, 30, 6_000));
+    state.execute(Command::Plan(Plan { purpose: Purpose::SaveAndStop, ..save }));
+    state.execute(seal(&state, 30, 6_000));
     assert_eq!(lower_bounds(&restarted(&state)), [true]);
-    state.apply(Command::Stopped { at });
+    state.execute(Command::Stopped { at });
     assert_eq!(lower_bounds(&restarted(&state)), [false]);
 }
 
@@ -273,10 +288,10 @@ fn obs_3_a_new_era_does_not_know_the_steps_of_ranks_that_it_misses() {
         let mut old = old.to_live();
         old.origin = Some(crate::era::Origin { is_behind, ..Default::default() });
         let mut state = job();
-        crate::reforming::inherit_history(&mut state, &old.to_released());
-        state.apply(plan(&state, false, true, 40, [9_000; 3]));
-        state.apply(seal(&state, 40, 9_000));
-        state.apply(resume(&state, 41, 9_100, [0; 4]));
+        state.inherit_history(&old);
+        state.execute(plan(&state, false, true, 40, [9_000; 3]));
+        state.execute(seal(&state, 40, 9_000));
+        state.execute(resume(&state, 41, 9_100, [0; 4]));
         assert_eq!(state.incidents()[0].steps_redone, 0);
         assert_eq!(lower_bounds(&state), [misses_rank || is_behind]);
     }
@@ -285,7 +300,7 @@ fn obs_3_a_new_era_does_not_know_the_steps_of_ranks_that_it_misses() {
 #[test]
 fn obs_1_the_time_in_which_all_nodes_were_down_is_not_productive() {
     let mut state = trained();
-    state.apply(plan(&state, false, true, 40, [6_000, 6_000, 9_000]));
+    state.execute(plan(&state, false, true, 40, [6_000, 6_000, 9_000]));
     check(&state, &[("startup", 100), ("productive", 5_900), ("wait_for_nodes", 3_000)]);
 }
 
@@ -293,9 +308,9 @@ fn obs_1_the_time_in_which_all_nodes_were_down_is_not_productive() {
 fn obs_1_forgotten_incidents_still_count() {
     let mut state = trained();
     for number in 0..1_500 {
-        state.apply(plan(&state, false, number % 3 == 0, 0, [0; 3]));
-        state.apply(seal(&state, 0, 0));
-        state.apply(resume(&state, 1, 0, [0; 4]));
+        state.execute(plan(&state, false, number % 3 == 0, 0, [0; 3]));
+        state.execute(seal(&state, 0, 0));
+        state.execute(resume(&state, 1, 0, [0; 4]));
     }
     assert_eq!((state.incidents().len(), state.incidents.counts()), (LIMIT, (500, 1_000)));
     assert_eq!(restarted(&state).incidents.counts(), (501, 1_000));
@@ -359,13 +374,13 @@ proptest! {
                 Next::Stop => Command::StopJob { at: Timestamp(at) },
                 Next::Start => Command::Start { at: Timestamp(at) },
             };
-            state.apply(command);
+            state.execute(command);
             if state.phase == Phase::Stopping {
-                state.apply(Command::Stopped { at: Timestamp(at) });
+                state.execute(Command::Stopped { at: Timestamp(at) });
             }
         }
-        state.apply(Command::Start { at: Timestamp(now) });
-        state.apply(Command::Fail { why: String::new(), final_: true, at: Timestamp(now) });
+        state.execute(Command::Start { at: Timestamp(now) });
+        state.execute(Command::Fail { why: String::new(), final_: true, at: Timestamp(now), kind: Default::default() });
         prop_assert_eq!(state.incidents.accounting().total(), now);
     }
 }

@@ -5,11 +5,12 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Accounting, Incident, Totals};
+use super::{Accounting, Incident, LastStep, churn::Churn, history::PastEra, pause::Pause};
 use crate::{
-    Generation, NodeId, Step,
+    Era, Generation, Incarnation, NodeId, Step,
     plan::{Plan, Seal, Timestamp},
     report::ResumeTiming,
+    state::preemption::StopCause,
 };
 
 /// How many incidents are kept.
@@ -32,21 +33,41 @@ pub(crate) enum Doing {
 }
 
 /// The incidents of a job and its accounting.
-#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-#[serde(rename = "Incidents")]
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Timeline {
     /// Shared by the clones of a state.
-    pub(super) list: Vec<Arc<Incident>>,
+    pub(crate) list: Vec<Arc<Incident>>,
     /// The number of old incidents that were dropped from `list`.
     pub(crate) forgotten: u64,
-    pub(super) accounting: Accounting,
+    pub(crate) accounting: Accounting,
     pub(crate) doing: Doing,
     /// The time up to which `accounting` is complete.
-    pub(super) mark: Option<Timestamp>,
-    pub(super) mesh: Vec<NodeId>,
-    /// Serialized separately, in `StateExt`, because this struct's encoding is frozen.
-    #[serde(skip)]
-    pub(crate) totals: Totals,
+    pub(crate) mark: Option<Timestamp>,
+    pub(crate) mesh: Vec<NodeId>,
+    /// How many of the incidents that were dropped from the list were failures.
+    pub(crate) forgotten_failures: u64,
+    /// Not zero if the history begins at a checkpoint.
+    pub(crate) first_step: Step,
+    /// The past eras in which kept incidents began or ended.
+    pub(crate) eras: Vec<PastEra>,
+    pub(crate) last_step: Option<LastStep>,
+    /// The pauses of the latest incidents that have ended. Shared by the clones of a state.
+    pub(crate) pauses: Arc<Vec<Pause>>,
+    /// The accounting at the moment when the open (unfinished) incident began.
+    pub(crate) before_incident: Option<Accounting>,
+    /// See `JobState::stop_cause`.
+    pub(crate) stop: Option<StopCause>,
+    /// The first node that was admitted after that stop.
+    pub(crate) restarted_by: Option<(Era, Incarnation)>,
+    /// The job has paused because of a preemption, and has taken no step since.
+    pub(crate) awaits_replacements: bool,
+    /// Steps may have followed the newest seal that the job knows.
+    pub(crate) may_have_trained: bool,
+    /// See [`Pause::steps_redone_is_lower_bound`]. This is the value of the open incident.
+    pub(crate) steps_redone_is_lower_bound: bool,
+    pub(crate) churn: Churn,
+    /// The latest restarts with other settings, each described with its time.
+    pub(crate) revisions: Vec<(Timestamp, String)>,
 }
 
 impl Timeline {
@@ -69,7 +90,7 @@ impl Timeline {
         }
         self.mark = Some(self.mark.map_or(at, |mark| mark.max(at)));
         self.doing = Doing::Startup;
-        self.totals.churn.meshes = 0;
+        self.churn.meshes = 0;
     }
 
     /// Whether no step was committed since the job was created or started again.
@@ -79,7 +100,7 @@ impl Timeline {
 
     pub(crate) fn add_cause(&mut self, cause: &str) {
         if let Some(open) = self.open_incident() {
-            crate::compat::reasons::append_cause(&mut open.cause, cause);
+            open.add_cause(cause);
         }
     }
 
@@ -102,7 +123,7 @@ impl Timeline {
         let was_down = plan.failure && plan.noticed <= plan.last_step && plan.noticed < plan.at;
         match self.doing {
             Doing::Training => {
-                self.totals.before_incident = Some(self.accounting);
+                self.before_incident = Some(self.accounting);
                 self.accounting.productive += self.advance(plan.last_step);
                 if was_down {
                     self.accounting.wait_for_nodes += self.advance(plan.at);
@@ -134,9 +155,9 @@ impl Timeline {
                 open.planned = at;
                 open.mesh_after.clone_from(&mesh);
                 if plan.failure {
-                    open.fail(&plan.reason);
+                    open.fail(&plan.brief);
                 } else if overtakes && !open.failure {
-                    crate::compat::reasons::append_cause(&mut open.cause, &plan.reason);
+                    open.add_cause(&plan.brief);
                 }
             }
             if self.doing != Doing::Startup {
@@ -152,7 +173,7 @@ impl Timeline {
             Doing::Startup => {
                 self.accounting.startup += spent;
                 if self.accounting.productive == 0 {
-                    self.totals.first_step = seal.restore.step();
+                    self.first_step = seal.restore.step();
                 }
             }
             _ => {
@@ -209,8 +230,8 @@ impl Timeline {
             self.close_pause(0);
         }
         self.doing = Doing::Training;
-        self.totals.awaits_replacements = false;
-        self.totals.steps_redone_is_lower_bound = false;
+        self.awaits_replacements = false;
+        self.steps_redone_is_lower_bound = false;
         if let Some(open) = self.open_incident() {
             open.to = generation;
             open.resumed = Some(at);
@@ -241,7 +262,7 @@ impl Timeline {
             failure: plan.failure,
             to: plan.generation,
             mesh_after: mesh.to_vec(),
-            ..Incident::new(&plan.reason, from, self.mesh.clone(), committed, noticed)
+            ..Incident::new(&plan.brief, from, self.mesh.clone(), committed, noticed)
         });
     }
 
@@ -258,7 +279,7 @@ impl Timeline {
             dropped += 1;
         }
         let failures = self.list.drain(..dropped).filter(|incident| incident.failure).count();
-        self.totals.forgotten_failures += failures as u64;
+        self.forgotten_failures += failures as u64;
         self.forgotten += dropped as u64;
         self.list.push(incident);
     }

@@ -52,12 +52,10 @@ impl Leader {
         uploads::doomed(state, &self.view)
     }
 
-    /// Ends an [`Effect::Verify`] before a seal without a read, if the ranks check what they load and
-    /// have found no damage in this checkpoint (LOAD-1). Returns whether it has.
+    /// Ends an [`Effect::Verify`] before a seal without a read, because the ranks check what they load,
+    /// unless they have found damage in this checkpoint (LOAD-1). Returns whether it has.
     pub fn leave_to_ranks(&mut self, state: &JobState, step: Step) -> bool {
-        let ranks_check = !state.is_sealed()
-            && self.view.unloadable != Some(step)
-            && self.view.heartbeats().all(|(_, beat)| beat.checks_loads);
+        let ranks_check = !state.is_sealed() && self.view.unloadable != Some(step);
         if ranks_check {
             self.unread(step);
             self.view.loadable = Some(step);

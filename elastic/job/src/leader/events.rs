@@ -22,7 +22,7 @@ impl Leader {
                 let before = std::mem::replace(&mut self.mesh, mesh.clone());
                 // Await each rank's answer to the plan. Some answers may have arrived already.
                 self.awaited = Awaited::new(*generation, mesh);
-                self.view.heard.values().for_each(|heard| self.awaited.hear(heard.report()));
+                self.view.heard.values().for_each(|heard| self.awaited.hear(&heard.heartbeat));
                 if *failure {
                     self.record_losses(before, at);
                 }

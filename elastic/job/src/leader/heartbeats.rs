@@ -13,7 +13,7 @@ use crate::{
         Limits,
         view::{Heard, Indexes},
     },
-    report::{NodeReport, ShardSaved, WorkerState},
+    report::{ShardSaved, WorkerState},
     unstable::{Heartbeat, JobState},
 };
 
@@ -63,9 +63,9 @@ impl Leader {
         mut heartbeat: Heartbeat,
         arrival: Arrival,
     ) -> Receipt {
-        let NodeReport { store, boot, .. } = heartbeat.report;
-        let name = heartbeat.report.node.clone();
-        let known = self.view.heard.get(&name).filter(|known| known.report().boot == boot);
+        let Heartbeat { store, boot, .. } = heartbeat;
+        let name = heartbeat.node.clone();
+        let known = self.view.heard.get(&name).filter(|known| known.heartbeat.boot == boot);
         if known.is_some_and(|known| known.heartbeat.sent_micros > heartbeat.sent_micros) {
             return Receipt::Stale;
         }
@@ -87,7 +87,7 @@ impl Leader {
         if deaf_at <= arrival.at.now {
             leave_out_workers(&mut heartbeat);
         }
-        let (indexes, lacks_indexes) = self.take_indexes(&mut heartbeat.report);
+        let (indexes, lacks_indexes) = self.take_indexes(&mut heartbeat);
         let beat = Beat {
             from: if arrival.is_own { None } else { Some(store) },
             sent_micros: heartbeat.sent_micros,
@@ -113,10 +113,10 @@ impl Leader {
         at: Moment,
     ) -> bool {
         self.update_job_wide(&mut heard.heartbeat, at);
-        let name = heard.report().node.clone();
+        let name = heard.heartbeat.node.clone();
         let before = self.view.heard.get(&name);
         let news =
-            before.map_or(News::Other, |before| News::between(before.report(), heard.report()));
+            before.map_or(News::Other, |before| News::between(&before.heartbeat, &heard.heartbeat));
         if news == News::Other && changes_ready_workers(before, &heard) {
             self.view.quiet_since = at.now;
         }
@@ -127,7 +127,7 @@ impl Leader {
         } else if let Some(since) = starting_since {
             self.view.absences.start_time = at.now.saturating_sub(since);
         }
-        self.awaited.hear(heard.report());
+        self.awaited.hear(&heard.heartbeat);
         // GEN-1: with a lease, its workers could go on in a generation that has been replaced.
         let is_behind = (Generation(1)..state.generation()).contains(&heard.heartbeat.generation);
         // An evicted node gets no lease until it is admitted again.
@@ -144,7 +144,7 @@ impl Leader {
 
     /// Records the facts about the whole job, which must outlast this heartbeat and its node.
     fn update_job_wide(&mut self, heartbeat: &mut Heartbeat, at: Moment) {
-        let progress = heartbeat.report.workers.iter().filter_map(|worker| worker.progress);
+        let progress = heartbeat.workers.iter().filter_map(|worker| worker.progress);
         if let Some(step) = progress.map(|progress| progress.step).max()
             && step != self.newest_step
         {
@@ -156,7 +156,7 @@ impl Leader {
             diagnosis.update(&mut self.view.diagnosis);
         }
         if let Some(measurements) = heartbeat.measurements.take() {
-            self.view.pricing.nodes.insert(heartbeat.report.node.clone(), measurements);
+            self.view.pricing.nodes.insert(heartbeat.node.clone(), measurements);
         }
     }
 
@@ -183,9 +183,11 @@ impl Leader {
     /// Takes the index of each saved shard's file out of the report, or the node's last record.
     /// A shard counts as saved once the leader has its index and those of the worker's earlier
     /// saves. Drops the other shards from the report, and returns whether there were any.
-    fn take_indexes(&mut self, report: &mut NodeReport) -> (Indexes, bool) {
+    fn take_indexes(&mut self, report: &mut Heartbeat) -> (Indexes, bool) {
         let mut known = match self.view.heard.get_mut(&report.node) {
-            Some(known) if known.report().boot == report.boot => std::mem::take(&mut known.indexes),
+            Some(known) if known.heartbeat.boot == report.boot => {
+                std::mem::take(&mut known.indexes)
+            }
             _ => Indexes::new(),
         };
         let mut indexes = Indexes::new();
@@ -210,7 +212,7 @@ impl Leader {
     /// The node's probes of the checkpoint folder, after this heartbeat.
     fn follow_probes(&mut self, heartbeat: &Heartbeat, arrival: Arrival) -> Option<Probes> {
         let ages = heartbeat.access.as_ref()?;
-        let before = self.view.heard.get(&heartbeat.report.node);
+        let before = self.view.heard.get(&heartbeat.node);
         let before = before.and_then(|before| before.probes.as_ref());
         let margin = PlannerDeadline::ProbeReport.of(&arrival.limits);
         Some(Probes::new(ages, before, &mut self.view.latest_probe_success, margin, arrival.at.now))
@@ -218,9 +220,8 @@ impl Leader {
 }
 
 /// If the sender is no longer a member: the reason, and whether a restart is useless.
-pub(crate) fn fenced(state: &JobState, heartbeat: &Heartbeat) -> Option<(String, bool)> {
-    let report = &heartbeat.report;
-    if heartbeat.machine.is_some_and(|machine| state.replaces_quarantined(report, machine)) {
+pub(crate) fn fenced(state: &JobState, report: &Heartbeat) -> Option<(String, bool)> {
+    if report.machine.is_some_and(|machine| state.replaces_quarantined(report, machine)) {
         return None;
     }
     let Some(node) = state.nodes.get(&report.node) else {
@@ -240,7 +241,7 @@ pub(crate) fn fenced(state: &JobState, heartbeat: &Heartbeat) -> Option<(String,
 
 /// Marks the ready workers of a deaf node as unresponsive.
 fn leave_out_workers(heartbeat: &mut Heartbeat) {
-    for worker in &mut heartbeat.report.workers {
+    for worker in &mut heartbeat.workers {
         if worker.state == WorkerState::Ready {
             worker.state = WorkerState::Dying("its node does not hear the leader".into());
             heartbeat.unresponsive.push(worker.worker);
@@ -250,7 +251,7 @@ fn leave_out_workers(heartbeat: &mut Heartbeat) {
 
 fn changes_ready_workers(before: Option<&Heard>, after: &Heard) -> bool {
     let were_ready = before.map(ready_workers).unwrap_or_default();
-    let has_restarted = before.is_some_and(|before| before.report().boot != after.report().boot);
+    let has_restarted = before.is_some_and(|before| before.heartbeat.boot != after.heartbeat.boot);
     were_ready != ready_workers(after) || (has_restarted && !were_ready.is_empty())
 }
 

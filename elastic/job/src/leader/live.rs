@@ -1,4 +1,4 @@
-//! The fields of the internal `Leader`. The other files of this folder add its methods.
+//! The fields of `Leader`. The other files of this folder add its methods.
 
 use std::{collections::BTreeSet, time::Duration};
 

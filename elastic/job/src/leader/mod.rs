@@ -4,8 +4,6 @@
 //!
 //! A [`live::Leader`] does no I/O. Its agent, real or simulated, passes in messages and the time, and
 //! performs the results.
-//!
-//! [`Leader`] adapts it for the stable API, and is frozen.
 
 mod checkpoints;
 mod control_group;
@@ -21,7 +19,6 @@ mod tests;
 use std::time::Duration;
 
 pub use self::{control_group::Members, leases::Beat};
-pub use crate::compat::leader::{Hearing, Leader};
 use crate::plan::Timestamp;
 
 /// The current time, on both clocks.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::{Generation, NodeId, report::NodeReport};
+use crate::{ Generation, NodeId};
 
 /// What a node's report says that its last one did not.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -17,11 +17,10 @@ pub(crate) enum News {
 }
 
 impl News {
-    pub(crate) fn between(before: &NodeReport, now: &NodeReport) -> Self {
-        let mut like = before.clone();
-        like.recorded = now.recorded;
+    pub(crate) fn between(before: &Heartbeat, now: &Heartbeat) -> Self {
+        let mut like = before.workers.clone();
         let mut answers = false;
-        for (like, now) in like.workers.iter_mut().zip(&now.workers) {
+        for (like, now) in like.iter_mut().zip(&now.workers) {
             answers |= like.sealed != now.sealed;
             like.sealed.clone_from(&now.sealed);
             like.resumed = now.resumed;
@@ -30,12 +29,18 @@ impl News {
                 like.progress = now.progress;
             }
         }
-        match like == *now {
+        match like == now.workers && membership(before) == membership(now) {
             false => Self::Other,
             true if answers => Self::Answer,
             true => Self::None,
         }
     }
+}
+
+/// What the planner decides by, beside the workers, without waiting for its next tick.
+fn membership(beat: &Heartbeat) -> impl PartialEq + use<> {
+    let process = (beat.store, beat.boot, beat.incarnation, beat.address, beat.slots, beat.pid);
+    (process, beat.leaving, beat.stop_job, beat.shared, beat.dead_peers.clone())
 }
 
 /// Who has yet to answer the newest plan: only from the last answer something follows.
@@ -57,7 +62,7 @@ impl Awaited {
     }
 
     /// Takes note of answers.
-    pub(crate) fn hear(&mut self, report: &NodeReport) {
+    pub(crate) fn hear(&mut self, report: &Heartbeat) {
         let Some(ranks) = self.ranks.get(&report.node) else { return };
         let answers = report.workers.iter().filter_map(|worker| worker.sealed.as_ref());
         if answers.filter(|sealed| sealed.generation == self.generation).count() >= *ranks {

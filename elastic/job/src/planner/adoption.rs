@@ -5,7 +5,7 @@ use crate::{
     era::empty_plan,
     plan::Plan,
     planner::{sealing, view::View},
-    unstable::{Command, JobState, NewPlan, Node},
+    unstable::{Command, JobState, Node},
 };
 
 /// Adopts the newest offer, if there is one. An empty plan stops the era's own ranks. The next plan
@@ -14,7 +14,7 @@ pub(super) fn decide(state: &JobState, view: &View) -> Option<Vec<Command>> {
     // A node that has missed a plan may offer a state that the job has since given up.
     let heartbeats = view.heartbeats().filter(|(_, beat)| beat.generation == state.generation());
     let offers = heartbeats.filter_map(|(name, beat)| {
-        let is_member = |node: &Node| node.is_live() && node.boot == beat.report.boot;
+        let is_member = |node: &Node| node.is_live() && node.boot == beat.boot;
         let offer = beat.offer.as_deref()?;
         is_member(state.nodes.get(name)?).then_some(offer)
     });
@@ -27,12 +27,14 @@ pub(super) fn decide(state: &JobState, view: &View) -> Option<Vec<Command>> {
     {
         return None;
     }
+    let reason = format!("nodes that hold step {} have returned", offer.step);
     let plan = Plan {
         generation: state.generation().next(),
-        reason: format!("nodes that hold step {} have returned", offer.step),
+        brief: reason.clone(),
+        reason,
+        is_excused: true,
         reached: offer.step,
         ..empty_plan(state.era, view.clock)
     };
-    let plan = NewPlan { is_excused: true, ..plan.into() };
     Some(vec![Command::Adopt(offer.clone()), Command::Plan(plan)])
 }

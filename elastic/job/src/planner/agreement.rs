@@ -34,7 +34,7 @@ fn no_node_agrees(state: &JobState, view: &View, refusals: &[Command]) -> Option
         return None;
     }
     let differs = |command: &&Command| {
-        matches!(command, Command::Refuse { kind: Some(FailureKind::CanaryMismatch), .. })
+        matches!(command, Command::Refuse { kind: FailureKind::CanaryMismatch, .. })
     };
     let heard = view.live(state).filter_map(|(_, _, heard)| heard);
     let nodes = heard.filter(|heard| ready_digests(heard.workers()).next().is_some()).count();
@@ -46,7 +46,7 @@ fn no_node_agrees(state: &JobState, view: &View, refusals: &[Command]) -> Option
          of one node. Unless its initial weights differ between processes, the likely cause is {}",
         health::SCRIPT_KERNELS
     );
-    Some(Command::Fail { why, final_: true, at: view.clock, kind: Some(FailureKind::Script) })
+    Some(Command::Fail { why, final_: true, at: view.clock, kind: FailureKind::Script })
 }
 
 /// What has to happen before a mesh can be planned.
@@ -96,7 +96,7 @@ fn is_binding(state: &JobState, view: &View) -> bool {
         || !state.has_run()
         || workers.any(|worker| worker.digests == state.digests)
         || state.latest_workers().any(|worker| {
-            let boot = view.heard.get(&worker.node).map(|heard| heard.report().boot);
+            let boot = view.heard.get(&worker.node).map(|heard| heard.heartbeat.boot);
             state.current(worker).is_some_and(|node| Some(node.boot) == boot)
         })
 }
@@ -144,13 +144,7 @@ fn misfits(
                 What::Dataset => FailureKind::Other,
                 What::Arithmetic => FailureKind::CanaryMismatch,
             };
-            commands.push(Command::Refuse {
-                node: node_id,
-                incarnation,
-                cause,
-                at,
-                kind: Some(kind),
-            });
+            commands.push(Command::Refuse { node: node_id, incarnation, cause, at, kind });
         }
     }
     commands

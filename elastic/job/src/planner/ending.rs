@@ -23,7 +23,7 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
     let excused = state.excused.filter(is_recent).map_or(0, |of| of.count);
     let excused = excused.saturating_add(worker_errors::of_one_node(state, view));
     // The limit ends a job that itself brings machines down.
-    let lost_machines = state.incidents.totals.churn.failures.min(state.spec.max_preemptions);
+    let lost_machines = state.incidents.churn.failures.min(state.spec.max_preemptions);
     let excused = excused.saturating_add(lost_machines);
     // Another node's failure lowers that number. The plan that follows it has the cause to print.
     let has_cause =
@@ -35,7 +35,7 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
              {}), the last one: {last}",
             state.failures_in_a_row, state.spec.max_failures
         );
-        return vec![Command::Fail { why, final_: true, at, kind: Some(FailureKind::Other) }];
+        return vec![Command::Fail { why, final_: true, at, kind: FailureKind::Other }];
     }
     let save = uploads::planned_save(state, view);
     // STOP-1: the state is saved first.
@@ -47,10 +47,10 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
             "{} nodes left without a committed step between them (elastic.max_preemptions = {})",
             state.preemptions_in_a_row, state.spec.max_preemptions
         );
-        return vec![Command::Fail { why, final_: true, at, kind: Some(FailureKind::Other) }];
+        return vec![Command::Fail { why, final_: true, at, kind: FailureKind::Other }];
     }
     if let Some(why) = last_save_failed(state, view) {
-        return vec![Command::Fail { why, final_: false, at, kind: Some(FailureKind::Other) }];
+        return vec![Command::Fail { why, final_: false, at, kind: FailureKind::Other }];
     }
     let Some(plan) = state.plan.as_ref() else {
         return match state.phase {
@@ -82,7 +82,7 @@ pub(super) fn job_failure(state: &JobState, view: &View) -> Option<Command> {
     let mut errors =
         view.live(state).filter_map(|(_, _, heard)| heard).flat_map(|heard| heard.fatal_errors());
     let (_, kind, why) = errors.find(|(_, kind, _)| state.is_going() && kind.fails_job())?;
-    Some(Command::Fail { why: why.into(), final_: true, at: view.clock, kind: Some(kind) })
+    Some(Command::Fail { why: why.into(), final_: true, at: view.clock, kind })
 }
 
 /// ST-4: every rank applied the last step, the last checkpoint is committed,

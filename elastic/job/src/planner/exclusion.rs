@@ -102,7 +102,7 @@ fn trains(state: &JobState, name: &NodeId) -> bool {
 /// In a storm of preemptions, each further node is a further way to lose the mesh. The newest nodes
 /// stand by, but at most half of all, because a smaller mesh also has longer steps.
 fn unproven(state: &JobState, view: &View, workers: &[Member]) -> Vec<Exclusion> {
-    let Some(probation) = state.incidents.totals.churn.probation(view.clock) else {
+    let Some(probation) = state.incidents.churn.probation(view.clock) else {
         return Vec::new();
     };
     let ranks = state.holders().chain(workers_of_plan(state));

@@ -52,7 +52,7 @@ pub(super) fn quarantine(state: &JobState, view: &View) -> Vec<Command> {
                 "{QUARANTINED} after {found}. Replace the machine, or repair it and run \
                  `elastic readmit {name}`"
             );
-            let kind = Some(FailureKind::Quarantined);
+            let kind = FailureKind::Quarantined;
             return Some(Command::Refuse { node, incarnation, cause, at, kind });
         }
         let cause =
@@ -69,7 +69,7 @@ pub(super) fn quarantine(state: &JobState, view: &View) -> Vec<Command> {
         ),
         final_: true,
         at,
-        kind: Some(FailureKind::Other),
+        kind: FailureKind::Other,
     });
     found.mismatch.nodes.iter().filter_map(respond).chain(failure).collect()
 }
@@ -103,7 +103,7 @@ fn fail_if_repeated(state: &JobState, view: &View, found: &Corruption) -> Option
     if !is_redone || state.checkpoints.keys().any(|saved| saved > trusted) {
         return None;
     }
-    let fail = |why, kind| Command::Fail { why, final_: true, at: view.clock, kind: Some(kind) };
+    let fail = |why, kind| Command::Fail { why, final_: true, at: view.clock, kind };
     let has_suspects = state.live_nodes().any(|(node, _)| is_suspect(state, node));
     let is_widespread = outvotes_most_nodes(state, found);
     // A script that changes rank 0 outvotes one node, which may be the only one.

@@ -85,7 +85,8 @@ fn update_records(decision: &mut Decision, next: &mut JobState, view: &View) {
         );
         change(next, name, HostChange::Exclude(Exclusion { cause: Cause::Failures, reason, at }));
     }
-    let temporary = next.exclusions().iter().filter(|(_, exclusion)| exclusion.is_temporary());
+    let temporary =
+        next.exclusions().iter().filter(|(_, exclusion)| exclusion.cause.is_temporary());
     let passed = temporary.map(|(name, _)| name).filter(|name| has_passed(next, view, name));
     for name in passed.cloned().collect::<Vec<_>>() {
         change(next, &name, HostChange::PassedCheck { at });

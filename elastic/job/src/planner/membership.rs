@@ -4,7 +4,6 @@ use std::{cell::LazyCell, collections::BTreeSet, time::Duration};
 
 use crate::{
     NodeId,
-    command::LEFT,
     failure::FailureKind,
     plan::Timestamp,
     planner::{
@@ -16,8 +15,8 @@ use crate::{
         uploads::{self, Save},
         view::{Heard, View},
     },
-    report::NodeReport,
     state::{Phase, Standing},
+    unstable::Heartbeat,
     unstable::{Command, JobState, Node},
 };
 
@@ -70,7 +69,7 @@ pub(super) fn deaths(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
             && (state.is_sealed() || !awaited.contains(name))
         {
             kind = FailureKind::Left;
-            LEFT.to_owned()
+            "it left".to_owned()
         } else {
             continue;
         };
@@ -78,7 +77,7 @@ pub(super) fn deaths(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
         let (kind, cause) =
             if exited { (FailureKind::JobStopped, STOPPED.to_owned()) } else { (kind, cause) };
         let (node, incarnation, at) = (name.clone(), node.incarnation, view.clock);
-        commands.push(Command::Evict { node, incarnation, cause, at, kind: Some(kind) });
+        commands.push(Command::Evict { node, incarnation, cause, at, kind });
     }
     commands
 }
@@ -87,18 +86,18 @@ pub(super) fn deaths(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
 /// links first has to be planned out.
 pub(super) fn returns(state: &JobState, view: &View, limits: &Limits) -> Vec<Command> {
     let is_back = |heard: &&Heard| {
-        let name = &heard.report().node;
+        let name = &heard.heartbeat.node;
         state.may_return(name)
             && state.nodes.get(name).is_some_and(|node| heard.is_from(node))
             && view.now.saturating_sub(heard.at) <= limits.suspect
             && (state.removal(name) == Some(FailureKind::Silent)
                 || workers_of_plan(state).all(|worker| worker.node != *name))
     };
-    view.heard.values().filter(is_back).map(|heard| admit(heard.report(), view.clock)).collect()
+    view.heard.values().filter(is_back).map(|heard| admit(&heard.heartbeat, view.clock)).collect()
 }
 
-fn admit(report: &NodeReport, at: Timestamp) -> Command {
-    let NodeReport { store, boot, address, slots, pid, .. } = *report;
+fn admit(report: &Heartbeat, at: Timestamp) -> Command {
+    let Heartbeat { store, boot, address, slots, pid, .. } = *report;
     Command::Admit { node: report.node.clone(), store, boot, address, slots, pid, at }
 }
 
@@ -128,7 +127,7 @@ fn is_replaced(view: &View, name: &NodeId, node: &Node) -> bool {
 fn has_left(state: &JobState, view: &View, name: &NodeId, can_save: impl Fn() -> bool) -> bool {
     // STORE-5: a node offers the state of an earlier era once it knows the newest plan.
     let may_offer = view.heartbeat(name).is_some_and(|beat| {
-        beat.report.incarnation.is_none()
+        beat.incarnation.is_none()
             || (beat.offer.is_some() && beat.generation != state.generation())
     });
     let Some(plan) = &state.plan else { return !may_offer };
@@ -158,14 +157,14 @@ pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<Command> {
     let stopped = state.can_start();
     let wished = |(name, node): (&NodeId, &Node)| {
         let heard = view.heard.get(name).filter(|heard| heard.is_from(node));
-        heard.is_some_and(|heard| heard.report().stop_job)
+        heard.is_some_and(|heard| heard.heartbeat.stop_job)
     };
     if stopped && state.live_nodes().any(wished) {
         return commands;
     }
     let mut arrives = false;
     for heard in view.heard.values() {
-        let report = heard.report();
+        let report = &heard.heartbeat;
         let known = state.nodes.get(&report.node);
         match known {
             Some(node) if node.boot == report.boot => continue,
@@ -194,7 +193,7 @@ pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<Command> {
                 incarnation: node.incarnation,
                 cause: STOPPED.into(),
                 at,
-                kind: Some(FailureKind::JobStopped),
+                kind: FailureKind::JobStopped,
             }));
         }
         arrives = true;
@@ -207,7 +206,7 @@ pub(super) fn wishes(state: &JobState, view: &View) -> Vec<Command> {
     let (at, mut commands) = (view.clock, Vec::new());
     for (name, node, heard) in view.live(state) {
         let Some(heard) = heard else { continue };
-        let report = heard.report();
+        let report = &heard.heartbeat;
         if heard.heartbeat.preempted && !state.is_preempted(name) {
             let incarnation = node.incarnation;
             commands.push(Command::RecordPreemption { node: name.clone(), incarnation, at });

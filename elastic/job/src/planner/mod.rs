@@ -35,7 +35,7 @@ use std::time::Duration;
 use crate::{
     Era, Generation, Step,
     report::ShardSaved,
-    unstable::{self as live, Command, JobState},
+    unstable::{Command, Decision, JobState, View},
 };
 
 pub(crate) mod absence;
@@ -77,7 +77,6 @@ pub(crate) mod view;
 mod worker_errors;
 mod writers;
 
-pub use crate::compat::planner::{Decision, DecisionExt, Heard, View, decide};
 pub(crate) use checkpoints::unloadable;
 pub(crate) use holdings::is_complete;
 pub(crate) use job_types::first_of;
@@ -135,11 +134,11 @@ pub enum Effect {
 /// Decides. `entropy` becomes the key of a planned generation.
 pub(crate) fn next_decision(
     state: &JobState,
-    view: &live::View,
+    view: &View,
     limits: &Limits,
     entropy: [u8; 32],
-) -> live::Decision {
-    let mut decision = live::Decision::default();
+) -> Decision {
+    let mut decision = Decision::default();
     if !state.is_going() && !state.can_start() {
         return decision;
     }
@@ -195,7 +194,7 @@ pub(crate) fn next_decision(
     decision
 }
 
-impl live::Decision {
+impl Decision {
     fn propose(&mut self, command: Command) {
         self.commands.push(command);
     }
@@ -213,7 +212,7 @@ impl live::Decision {
     }
 }
 
-impl From<Vec<Command>> for live::Decision {
+impl From<Vec<Command>> for Decision {
     fn from(commands: Vec<Command>) -> Self {
         Self { commands, ..Self::default() }
     }

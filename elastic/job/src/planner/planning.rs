@@ -20,7 +20,7 @@ use crate::{
     report::WorkerState,
     shares::Shares,
     state::LastMesh,
-    unstable::{Command, Decision, JobState, NewPlan, PlanCause},
+    unstable::{Command, Decision, JobState, PlanCause},
 };
 
 pub(super) fn decide(
@@ -46,7 +46,7 @@ pub(super) fn decide(
                 incarnation: worker.incarnation,
                 cause: cause.clone(),
                 at: view.clock,
-                kind: Some(FailureKind::BrokenLinks),
+                kind: FailureKind::BrokenLinks,
             };
             Vec::from_iter(workers.into_iter().map(evict)).into()
         }
@@ -102,7 +102,7 @@ fn new_plan(
     members: Vec<Member>,
     because: Because,
     entropy: [u8; 32],
-) -> NewPlan {
+) -> Plan {
     let only_saves = purpose == Purpose::SaveAndStop;
     let mesh = match memory::in_place(state, view, &members) {
         Some(LastMesh { layout: Some(layout), .. }) if only_saves => Some(*layout),
@@ -113,12 +113,11 @@ fn new_plan(
         let micro_batches = micro_batches.unwrap_or(state.spec.parallel.micro_batches(mesh));
         Shares::even(micro_batches, mesh.degree())
     });
-    let reason = match mesh {
-        Some(mesh) => because.reason + &arrangement(state, view, mesh, &members),
-        None => because.reason,
-    };
+    let arrangement = mesh.map(|mesh| arrangement(state, view, mesh, &members)).unwrap_or_default();
+    let Arrangement { layout, shortage, choice, spare } = arrangement;
+    let is_auto = view.pricing.auto().is_some() || state.sealed_mesh.is_some();
     let generation = state.generation().next();
-    let plan = Plan {
+    let mut plan = Plan {
         era: state.era,
         generation,
         members,
@@ -126,31 +125,44 @@ fn new_plan(
         key: entropy,
         stop: because.stop,
         purpose,
-        reason,
+        reason: format!("{}{layout}{shortage}{choice}{spare}", because.reason),
+        brief: format!("{}{shortage}{spare}", because.reason),
+        cause: None,
+        shards: if is_auto { mesh.map(|mesh| mesh.shards) } else { None },
+        is_excused: false,
         failure: because.failure,
         reached: reached(state, view),
         last_step: view.last_step.min(view.clock),
         noticed: view.clock,
         at: view.clock,
     };
-    let is_excused = because.suspected && state.counts_as_failure(&plan);
-    let is_auto = view.pricing.auto().is_some() || state.sealed_mesh.is_some();
-    let shards = if is_auto { mesh.map(|mesh| mesh.shards) } else { None };
-    let cause = because.kind.or(state.lost_machine(&plan).map(|_| PlanCause::LostMachine));
-    NewPlan { plan, shards, cause, is_excused }
+    plan.is_excused = because.suspected && state.counts_as_failure(&plan);
+    plan.cause = because.kind.or(state.lost_machine(&plan).map(|_| PlanCause::LostMachine));
+    plan
+}
+
+/// The clauses that follow the reason of a plan. Those that do not apply are empty.
+#[derive(Default)]
+struct Arrangement {
+    layout: String,
+    /// The ranks are too few for the pipeline.
+    shortage: String,
+    /// Why `auto` has chosen the layout.
+    choice: String,
+    spare: String,
 }
 
 /// How the ranks of a plan are arranged, as far as that was asked for, and who is left over.
-fn arrangement(state: &JobState, view: &View, mesh: Mesh, members: &[Member]) -> String {
+fn arrangement(state: &JobState, view: &View, mesh: Mesh, members: &[Member]) -> Arrangement {
     let parallel = &state.spec.parallel;
-    let mut text = match parallel.is_arranged() || view.pricing.auto().is_some() {
-        true => format!("; {mesh}"),
-        false => String::new(),
-    };
+    let mut text = Arrangement::default();
+    if parallel.is_arranged() || view.pricing.auto().is_some() {
+        text.layout = format!("; {mesh}");
+    }
     if mesh.stages < parallel.stages() {
         let (ranks, stages, wanted) = (mesh.ranks(), mesh.stages, parallel.stages());
-        text +=
-            &format!("; {ranks} ranks are too few for {wanted} pipeline stages, using {stages}");
+        text.shortage =
+            format!("; {ranks} ranks are too few for {wanted} pipeline stages, using {stages}");
     }
     let train: BTreeSet<&WorkerRef> = members.iter().map(|member| &member.worker).collect();
     let mut spare = ready(state, view);
@@ -159,12 +171,12 @@ fn arrangement(state: &JobState, view: &View, mesh: Mesh, members: &[Member]) ->
     });
     if let Some((costs, given)) = view.pricing.auto() {
         let (ranks, known) = (members.len() + spare.len(), view.pricing.calibrated().is_some());
-        text += &format!(" (auto: {})", costs.explain(mesh, ranks as u32, given, known));
+        text.choice = format!(" (auto: {})", costs.explain(mesh, ranks as u32, given, known));
     }
     if !spare.is_empty() {
         let are = if spare.len() == 1 { "rank stands" } else { "ranks stand" };
         let names = node_names(spare.iter().collect());
-        text += &format!("; {} {are} by ({names})", spare.len());
+        text.spare = format!("; {} {are} by ({names})", spare.len());
     }
     text
 }

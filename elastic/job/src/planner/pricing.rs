@@ -18,7 +18,7 @@ const RECENT_CHANGES: usize = 8;
 /// A standby is not probed, so after so many microseconds a slow link gets another try.
 const SLOW_LINK_LIFETIME: u64 = 3600 * 1_000_000;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Pricing {
     pub(crate) nodes: BTreeMap<NodeId, Box<Measurements>>,
     /// `None` for a trainer that describes no model. Step times are then counted in micro-steps.
@@ -30,7 +30,7 @@ pub(crate) struct Pricing {
     slow_links: BTreeMap<NodeId, SlowLink>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct SlowLink {
     probe_number: u32,
     heard_at: Timestamp,

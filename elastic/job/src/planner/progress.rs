@@ -84,7 +84,7 @@ pub(crate) fn is_training(state: &JobState, view: &View) -> bool {
 pub(super) fn reached(state: &JobState, view: &View) -> Step {
     let trained = &state.sealed_members;
     if trained.iter().all(|member| view.worker(state, member).is_none()) {
-        let recorded = view.heard.values().map(|heard| heard.report().recorded);
+        let recorded = view.heard.values().map(|heard| heard.heartbeat.recorded);
         return recorded.max().unwrap_or_default();
     }
     let members = state.plan.iter().flat_map(|plan| &plan.members);

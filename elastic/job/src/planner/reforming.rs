@@ -26,7 +26,7 @@ fn wanted(state: &JobState, view: &View) -> Option<Reforming> {
             known &= !may_vote;
             continue;
         }
-        match heard.and_then(|heard| heard.report().shared) {
+        match heard.and_then(|heard| heard.heartbeat.shared) {
             Some(true) => {}
             // It gets no vote, and is about to become a non-writer.
             Some(false) if state.spec.checkpoints && !may_vote && view.is_unproven_writer(name) => {

@@ -86,7 +86,7 @@ fn evict_if_overdue(view: &View, limits: &Limits, plan: &Plan, member: &Member) 
             timeout.as_millis()
         ),
         at: view.clock,
-        kind: Some(FailureKind::Silent),
+        kind: FailureKind::Silent,
     })
 }
 
@@ -128,7 +128,7 @@ fn proof_of_end(state: &JobState, view: &View, limits: &Limits, plan: &Plan) -> 
 /// the worker.
 fn is_reaped(view: &View, member: &WorkerRef) -> bool {
     let heard = view.heard.get(&member.node);
-    let Some(heard) = heard.filter(|heard| heard.report().incarnation == Some(member.incarnation))
+    let Some(heard) = heard.filter(|heard| heard.heartbeat.incarnation == Some(member.incarnation))
     else {
         return false;
     };

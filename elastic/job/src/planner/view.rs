@@ -14,13 +14,13 @@ use crate::{
     integrity::Corruption,
     leader::Moment,
     plan::{Timestamp, WorkerRef},
-    report::{NodeReport, WorkerReport, WorkerState},
+    report::{WorkerReport, WorkerState},
     trust::Trust,
     unstable::{Heartbeat, JobSettings, JobState, Node, links::Diagnosis},
 };
 
 /// The planner's input beside the replicated state.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct View {
     pub(crate) me: NodeId,
     pub(crate) settings: JobSettings,
@@ -80,7 +80,7 @@ pub struct View {
 pub(crate) type Indexes = BTreeMap<(Generation, Step, u32), Vec<u8>>;
 
 /// The leader's record of one node.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Heard {
     /// The newest heartbeat. Its shard indexes are in [`Self::indexes`], and its measurements in
     /// [`View::pricing`], because both outlast it.
@@ -193,7 +193,7 @@ impl View {
         let mut accusers: BTreeMap<(NodeId, u64), u32> = BTreeMap::new();
         for (name, heard) in &self.heard {
             let weight = if *name == self.me { 2 } else { 1 };
-            for dead in &heard.report().dead_peers {
+            for dead in &heard.heartbeat.dead_peers {
                 *accusers.entry(dead.clone()).or_default() += weight;
             }
         }
@@ -258,24 +258,20 @@ impl Heard {
         }
     }
 
-    pub(crate) fn report(&self) -> &NodeReport {
-        &self.heartbeat.report
-    }
-
     pub(crate) fn workers(&self) -> &[WorkerReport] {
-        &self.report().workers
+        &self.heartbeat.workers
     }
 
     /// Whether the heartbeat is from the process start that the job has admitted as `node`.
     pub(crate) fn is_from(&self, node: &Node) -> bool {
-        self.report().boot == node.boot
+        self.heartbeat.boot == node.boot
     }
 
     /// The node's workers that have a fatal error, each with the error's kind and text.
     pub(super) fn fatal_errors(&self) -> impl Iterator<Item = (&WorkerReport, FailureKind, &str)> {
         self.workers().iter().filter_map(|worker| {
             let WorkerState::Fatal(why) = &worker.state else { return None };
-            let mut kinds = self.heartbeat.failures.iter().chain(&self.heartbeat.guessed_failures);
+            let mut kinds = self.heartbeat.failures.iter();
             let kind = kinds.find(|(id, _)| *id == worker.worker).map(|(_, kind)| *kind);
             Some((worker, kind.unwrap_or_default(), why.as_str()))
         })

@@ -284,7 +284,7 @@ fn fail(view: &View, error: &NodeError, record: &WorkerErrors) -> Command {
         );
     }
     let why = format!("{place}: {}", error.why);
-    Command::Fail { why, final_: true, at: view.clock, kind: Some(error.kind) }
+    Command::Fail { why, final_: true, at: view.clock, kind: error.kind }
 }
 
 /// Removes a node whose worker cannot start, although others have started.
@@ -322,10 +322,10 @@ fn refuse_if_bad(
 fn evict(view: &View, error: &NodeError) -> Command {
     let cause = format!("its worker cannot run: {}", error.why);
     let WorkerRef { node, incarnation, .. } = error.worker.clone();
-    Command::Evict { node, incarnation, cause, at: view.clock, kind: Some(FailureKind::Other) }
+    Command::Evict { node, incarnation, cause, at: view.clock, kind: FailureKind::Other }
 }
 
 fn refuse(view: &View, error: &NodeError, cause: String) -> Command {
     let WorkerRef { node, incarnation, .. } = error.worker.clone();
-    Command::Refuse { node, incarnation, cause, at: view.clock, kind: Some(FailureKind::Other) }
+    Command::Refuse { node, incarnation, cause, at: view.clock, kind: FailureKind::Other }
 }

@@ -9,7 +9,7 @@ use crate::{
     plan::{Plan, Purpose, Restore, Seal, Timestamp, WorkerRef},
     report::ResumeTiming,
     shares::Shares,
-    unstable::{Event, JobState, NewPlan, PlanCause},
+    unstable::{Event, JobState, PlanCause},
 };
 
 /// The number of seals kept in `chain`: more than any message or save in flight can refer back to.
@@ -40,8 +40,9 @@ impl JobState {
             && plan.members.iter().all(|member| self.is_current(&member.worker))
     }
 
-    pub(super) fn plan(&mut self, new: NewPlan) -> Option<Vec<Event>> {
-        let NewPlan { plan, shards, cause, is_excused } = new;
+    pub(super) fn plan(&mut self, mut plan: Plan) -> Option<Vec<Event>> {
+        let (shards, cause) = (plan.shards.take(), plan.cause);
+        let is_excused = std::mem::take(&mut plan.is_excused);
         if !self.accepts_plan(&plan) {
             return None;
         }
@@ -62,7 +63,7 @@ impl JobState {
         self.seal = None;
         events.extend(shards.and_then(|shards| self.choose_layout(shards)));
         if let Some(cause) = cause {
-            self.record_cause(cause, at);
+            self.record_cause(cause);
         }
         if is_excused {
             self.excuse(at);
@@ -116,8 +117,6 @@ impl JobState {
         }
         self.leavers = self.ranks_handing_over(plan);
         self.non_writers.on_plan(plan);
-        self.shards = None;
-        self.plan_cause = None;
     }
 
     /// Sets the shard degree of the newest plan, if it divides the plan's data-parallel degree.
@@ -125,7 +124,7 @@ impl JobState {
         if !self.mesh().degree().is_multiple_of(shards) {
             return None;
         }
-        self.shards = Some(shards);
+        self.plan.as_mut()?.shards = Some(shards);
         Some(Event::LayoutChosen { generation: self.generation(), layout: self.mesh() })
     }
 
@@ -212,7 +211,7 @@ impl JobState {
         }
         // A first step may be reported after a stop has begun.
         if self.phase == Phase::Running {
-            self.incidents.totals.stop = None;
+            self.incidents.stop = None;
         }
         self.count_recovery(step);
         self.forget_broken_links();
@@ -236,6 +235,7 @@ fn planned(plan: &Plan) -> Event {
             (0..shares.ranks()).map(|rank| shares.of(rank).len() as u32).collect()
         }),
         reason: plan.reason.clone(),
+        brief: plan.brief.clone(),
         failure: plan.failure,
         noticed: plan.noticed,
         at: plan.at,

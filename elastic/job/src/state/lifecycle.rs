@@ -52,7 +52,7 @@ impl JobState {
         if !self.is_going() {
             return None;
         }
-        self.incidents.totals.last_step = Some(last);
+        self.incidents.last_step = Some(last);
         Some(Vec::new())
     }
 
@@ -69,7 +69,7 @@ impl JobState {
 
     pub(super) fn fail(
         &mut self,
-        kind: Option<FailureKind>,
+        kind: FailureKind,
         why: String,
         final_: bool,
         at: Timestamp,
@@ -79,7 +79,7 @@ impl JobState {
         }
         self.incidents.end(at);
         self.phase = Phase::Failed { why: why.clone(), final_ };
-        self.failure = kind;
+        self.failure = Some(kind);
         // A restart gets as many attempts as the first start.
         self.worker_errors = Default::default();
         Some(vec![Event::JobFailed { why, final_, at }])

@@ -7,10 +7,7 @@ use std::{
 
 use job_types::finish::FinalDigests;
 
-use super::{
-    ChainLink, CheckpointRecord, Phase, node::Node, plan_cause::PlanCause, standby::Standby,
-    suspicion::Excused,
-};
+use super::{ChainLink, CheckpointRecord, Phase, node::Node, standby::Standby, suspicion::Excused};
 use crate::{
     Era, Generation, Incarnation, NodeId, Step, StoreId,
     access::NonWriters,
@@ -29,7 +26,7 @@ use crate::{
     storage::StorageError,
 };
 
-/// The replicated state. `compat::state_ext` has its encoding. Each era starts with a new one, and
+/// The replicated state. [`crate::stored`] has its encoding. Each era starts with a new one, and
 /// [`Self::inherit_history`] copies what must last.
 #[derive(Clone, PartialEq, Debug)]
 pub struct JobState {
@@ -85,10 +82,6 @@ pub struct JobState {
     pub(crate) recovery: Vec<String>,
     /// See [`Self::leavers`].
     pub(crate) leavers: Vec<u32>,
-    /// See [`Self::chosen_shards`].
-    pub(crate) shards: Option<u32>,
-    /// See [`Self::plan_cause`].
-    pub(crate) plan_cause: Option<PlanCause>,
     /// The times of the latest plans that only changed the layout, newest first.
     pub(crate) layout_changes: Vec<Timestamp>,
     /// The layout of the newest sealed generation, if it was chosen.
@@ -158,8 +151,6 @@ impl JobState {
             distrusted: None,
             recovery: Vec::new(),
             leavers: Vec::new(),
-            shards: None,
-            plan_cause: None,
             layout_changes: Vec::new(),
             sealed_mesh: None,
             last_mesh: None,
@@ -330,7 +321,7 @@ impl JobState {
     /// The shard degree that `sharding = "auto"` has chosen for the newest plan.
     #[must_use]
     pub fn chosen_shards(&self) -> Option<u32> {
-        self.shards
+        self.plan.as_ref()?.shards
     }
 
     /// The configured parallel degrees, with the shard degree chosen for the newest plan.

@@ -48,7 +48,7 @@ impl JobState {
         &mut self,
         node: NodeId,
         incarnation: Incarnation,
-        kind: Option<FailureKind>,
+        kind: FailureKind,
         cause: String,
         at: Timestamp,
     ) -> Option<Vec<Event>> {
@@ -69,7 +69,7 @@ impl JobState {
         &mut self,
         node: NodeId,
         incarnation: Incarnation,
-        kind: Option<FailureKind>,
+        kind: FailureKind,
         cause: String,
         at: Timestamp,
     ) -> Option<Vec<Event>> {

@@ -3,9 +3,6 @@
 //!
 //! A command that does not fit the state (a late one, a duplicate, one from a
 //! deposed leader) changes nothing and yields no event.
-//!
-//! The product runs on [`live::JobState`] and [`node::Node`], which can grow. [`JobState`] and
-//! [`Node`] are their frozen counterparts in the stable API.
 
 mod checkpoints;
 mod crash_loop;
@@ -26,7 +23,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Era, Generation, Step, report::FinalReport};
 
-pub use crate::compat::state::{JobState, Node};
 pub(crate) use generations::LastMesh;
 
 /// A node's membership status.

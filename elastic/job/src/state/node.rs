@@ -26,7 +26,7 @@ pub struct Node {
     pub arithmetic: Arithmetic,
     /// It was repeatedly lost soon after joining, and stands by until a plan includes it again.
     pub held_back: bool,
-    /// The latest eviction or refusal that named its kind. It outlasts the incarnation.
+    /// The latest eviction or refusal. It outlasts the incarnation.
     pub(crate) removal: Option<(Incarnation, FailureKind)>,
     /// The latest incarnation that had a preemption notice.
     pub(crate) preempted: Option<Incarnation>,
@@ -45,12 +45,10 @@ impl Node {
         self.standing.fenced()
     }
 
-    /// Evicts or refuses its newest incarnation. The logs of older releases name no `kind`.
-    pub(super) fn fence(&mut self, standing: Standing, kind: Option<FailureKind>) {
+    /// Evicts or refuses its newest incarnation.
+    pub(super) fn fence(&mut self, standing: Standing, kind: FailureKind) {
         self.standing = standing;
-        if let Some(kind) = kind {
-            self.removal = Some((self.incarnation, kind));
-        }
+        self.removal = Some((self.incarnation, kind));
     }
 
     /// Whether its latest removal, of any incarnation, was of this kind.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Generation, plan::Timestamp, unstable::JobState};
+use crate::{Generation, unstable::JobState};
 
 /// How many of the latest [`PlanCause::FasterLayout`] plans the job remembers.
 pub(crate) const LAYOUT_CHANGES: usize = 3;
@@ -23,13 +23,14 @@ impl JobState {
     /// The cause of `generation`, if that is the newest one and has a cause.
     #[must_use]
     pub fn plan_cause(&self, generation: Generation) -> Option<PlanCause> {
-        if generation == self.generation() { self.plan_cause } else { None }
+        self.plan.as_ref().filter(|plan| plan.generation == generation)?.cause
     }
 
-    pub(crate) fn record_cause(&mut self, cause: PlanCause, at: Timestamp) {
-        self.plan_cause = Some(cause);
+    pub(crate) fn record_cause(&mut self, cause: PlanCause) {
+        let Some(plan) = &mut self.plan else { return };
+        plan.cause = Some(cause);
         if cause == PlanCause::FasterLayout {
-            self.layout_changes.insert(0, at);
+            self.layout_changes.insert(0, plan.at);
             self.layout_changes.truncate(LAYOUT_CHANGES);
         }
     }

@@ -47,20 +47,20 @@ impl JobState {
     /// The cause of the latest stop, until the job has taken another step.
     #[must_use]
     pub fn stop_cause(&self) -> Option<StopCause> {
-        self.incidents.totals.stop
+        self.incidents.stop
     }
 
     /// The cause of the latest stop, until a node has started the job again.
     #[must_use]
     pub fn stop_in_force(&self) -> Option<StopCause> {
-        let totals = &self.incidents.totals;
-        if totals.restarted_by.is_some() { None } else { totals.stop }
+        let timeline = &self.incidents;
+        if timeline.restarted_by.is_some() { None } else { timeline.stop }
     }
 
     /// Whether the admission of this incarnation has started a stopped job again.
     #[must_use]
     pub fn is_restarted_by(&self, incarnation: Incarnation) -> bool {
-        self.incidents.totals.restarted_by == Some((self.era, incarnation))
+        self.incidents.restarted_by == Some((self.era, incarnation))
     }
 
     pub(crate) fn record_preemption(
@@ -77,7 +77,7 @@ impl JobState {
         // The node's signal came first, and has begun the stop.
         if self.phase == Phase::Stopping && self.stop_cause() == Some(StopCause::Departure) {
             self.incidents.add_cause(StopCause::Preemption.reason());
-            self.incidents.totals.stop = Some(StopCause::Preemption);
+            self.incidents.stop = Some(StopCause::Preemption);
         }
         Some(vec![Event::NodePreempted { node, incarnation, at }])
     }
@@ -86,12 +86,12 @@ impl JobState {
     pub(crate) fn record_wait(&mut self) {
         let open = self.incidents().last().filter(|last| last.resumed.is_none());
         let mut ranks = open.into_iter().flat_map(|open| &open.mesh_before);
-        self.incidents.totals.awaits_replacements |= ranks.any(|name| self.is_preempted(name));
+        self.incidents.awaits_replacements |= ranks.any(|name| self.is_preempted(name));
     }
 
     pub(crate) fn record_stop(&mut self) {
         let all_left = self.all_writers_leave();
-        let was_preempted = std::mem::take(&mut self.incidents.totals.awaits_replacements)
+        let was_preempted = std::mem::take(&mut self.incidents.awaits_replacements)
             || self.stop_cause() == Some(StopCause::Preemption);
         let cause = if !all_left {
             StopCause::Request
@@ -105,8 +105,8 @@ impl JobState {
             self.incidents.add_cause(cause.reason());
         }
         self.all_left = all_left;
-        self.incidents.totals.stop = Some(cause);
-        self.incidents.totals.restarted_by = None;
+        self.incidents.stop = Some(cause);
+        self.incidents.restarted_by = None;
     }
 
     /// Records whether this newly admitted incarnation is the one that resumes a stopped job.
@@ -118,9 +118,9 @@ impl JobState {
             _ => self.can_start(),
         };
         let era = self.era;
-        let totals = &mut self.incidents.totals;
-        if restarts && totals.stop.is_some() {
-            totals.restarted_by.get_or_insert((era, incarnation));
+        let timeline = &mut self.incidents;
+        if restarts && timeline.stop.is_some() {
+            timeline.restarted_by.get_or_insert((era, incarnation));
         }
     }
 }

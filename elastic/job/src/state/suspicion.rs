@@ -54,7 +54,7 @@ impl JobState {
     pub(crate) fn reinstate(&mut self, name: NodeId, at: Timestamp) -> Option<Event> {
         let Node { incarnation, address, boot, .. } =
             *self.nodes.get(&name).filter(|_| self.may_return(&name))?;
-        self.incidents.totals.churn.on_return(boot);
+        self.incidents.churn.on_return(boot);
         let leaves = self.evicted_leavers.remove(&incarnation);
         self.nodes.get_mut(&name)?.standing =
             if leaves { Standing::Leaving } else { Standing::Active };
@@ -123,7 +123,7 @@ impl JobState {
 
     /// Caps the counts of excused failures and lost machines, after `failures_in_a_row` has fallen.
     pub(crate) fn trim_excused(&mut self) {
-        let churn = &mut self.incidents.totals.churn;
+        let churn = &mut self.incidents.churn;
         churn.failures = churn.failures.min(self.failures_in_a_row);
         if let Some(excused) = &mut self.excused {
             excused.count = excused.count.min(self.failures_in_a_row);

@@ -5,7 +5,7 @@ use crate::{
     Generation, WorkerId,
     plan::{Plan, Stop, WorkerRef},
     report::{ShardSaved, WorkerReport, WorkerState},
-    unstable::{Assignment, FromWorker, JobState, PlanCause, ToWorker},
+    unstable::{FromWorker, JobState, ToWorker},
 };
 
 /// The most saved shards in a worker's report. Older saves have been overtaken.
@@ -44,9 +44,11 @@ pub fn catch_up(worker: &mut Supervised, state: &JobState, name: &WorkerRef) -> 
                 members: Vec::new(),
                 shares: None,
                 stop: Stop::Now,
+                shards: None,
+                cause: None,
                 ..plan.clone()
             };
-            messages.push(ToWorker::Plan(Assignment::new(missed, None)));
+            messages.push(ToWorker::Plan { plan: Box::new(missed), rank: None });
         }
         worker.told_plan = plan.generation;
         worker.ranks.extend(rank.map(|rank| (plan.generation, rank)));
@@ -54,12 +56,7 @@ pub fn catch_up(worker: &mut Supervised, state: &JobState, name: &WorkerRef) -> 
         worker.ranks.drain(..surplus);
         worker.report.accuses = None;
         worker.report.unloadable = None;
-        let cause = state.plan_cause(plan.generation);
-        messages.push(ToWorker::Plan(Assignment {
-            shards: state.chosen_shards(),
-            probes_links: cause == Some(PlanCause::BrokenCollective),
-            ..Assignment::new(plan.clone(), rank)
-        }));
+        messages.push(ToWorker::Plan { plan: Box::new(plan.clone()), rank });
     }
     if let Some(seal) = &state.seal
         && rank.is_some()
@@ -67,7 +64,7 @@ pub fn catch_up(worker: &mut Supervised, state: &JobState, name: &WorkerRef) -> 
         && worker.told_plan == seal.generation
     {
         worker.told_seal = seal.generation;
-        let leavers = Some(state.leavers().to_vec());
+        let leavers = state.leavers().to_vec();
         messages.push(ToWorker::Seal { seal: Box::new(seal.clone()), leavers });
     }
     forget_saved(&mut worker.report, state);
@@ -127,8 +124,6 @@ pub fn record_message(worker: &mut Supervised, message: FromWorker) -> Urgency {
         | FromWorker::TokensSeen(..)
         | FromWorker::RecoverySave(..)
         | FromWorker::AskOutlook
-        | FromWorker::HandsOver
-        | FromWorker::ProbesLinks
         | FromWorker::ConnectedInBackground(_)
         | FromWorker::LossRise(_)
         | FromWorker::SpikeSkipped(_)
@@ -137,13 +132,11 @@ pub fn record_message(worker: &mut Supervised, message: FromWorker) -> Urgency {
         | FromWorker::Probed(_)
         | FromWorker::Diagnosed(_)
         | FromWorker::Profile(_)
-        | FromWorker::FirstProfile(_)
         | FromWorker::LinkRate(_)
         | FromWorker::ScriptMemory(_)
         | FromWorker::SlowLink(_)
         | FromWorker::Upload(_)
         | FromWorker::Unwritten(_)
-        | FromWorker::ChecksLoads
         | FromWorker::ReadStall(_)
         | FromWorker::ValidationTime(_)
         | FromWorker::KernelsChecked(_)

@@ -12,13 +12,12 @@ use crate::{
     plan::{Plan, Seal, Timestamp},
     reforming::Reforming,
     report::{Digests, FinalReport, ResumeTiming},
-    state::{inheritance::Inheritance, plan_cause::PlanCause},
+    state::inheritance::Inheritance,
 };
 
 /// A change of the replicated state, applied by `JobState::execute`.
 ///
-/// `compat::log` has its encoding. A `kind` is `None` in the logs of older releases, and is then
-/// guessed from the text.
+/// [`crate::stored`] has its encoding.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Command {
     /// Makes a start of a node's agent a member, also again after an eviction on a suspicion.
@@ -37,7 +36,7 @@ pub enum Command {
         incarnation: Incarnation,
         cause: String,
         at: Timestamp,
-        kind: Option<FailureKind>,
+        kind: FailureKind,
     },
     /// Sets the digests that all nodes must have. A later one replaces the canary digest of a job
     /// whose nodes have all restarted.
@@ -48,7 +47,7 @@ pub enum Command {
         incarnation: Incarnation,
         cause: String,
         at: Timestamp,
-        kind: Option<FailureKind>,
+        kind: FailureKind,
     },
     /// Keeps a node whose results differ from the others', and sets its `arithmetic`.
     Tolerate { node: NodeId, incarnation: Incarnation, cause: String, at: Timestamp },
@@ -67,7 +66,7 @@ pub enum Command {
     /// Leaves a node out of the next plan, at its own request.
     Leave { node: NodeId, incarnation: Incarnation, at: Timestamp },
     /// Begins the next generation (GN-1).
-    Plan(NewPlan),
+    Plan(Plan),
     /// Says where the planned generation continues from (GN-3).
     Seal(Seal),
     /// Records the first step of a generation, with the slowest rank's timing.
@@ -100,7 +99,7 @@ pub enum Command {
     /// Ends the job after its last step and checkpoint (ST-4).
     Finish { report: FinalReport, at: Timestamp },
     /// Ends the job with an error. With `final_`, a restart is useless.
-    Fail { why: String, final_: bool, at: Timestamp, kind: Option<FailureKind> },
+    Fail { why: String, final_: bool, at: Timestamp, kind: FailureKind },
     /// Records that the loss has risen, exploded or recovered (DIV-2).
     LossRise(Option<Rise>),
     /// Records the checksums of the final weights and state. Comes just before [`Self::Finish`].
@@ -119,34 +118,7 @@ pub enum Command {
     Adopt(Inheritance),
 }
 
-/// A plan, and what the job records with it.
-#[derive(Clone, PartialEq, Debug)]
-pub struct NewPlan {
-    pub plan: Plan,
-    /// The shard degree that `sharding = "auto"` has chosen.
-    pub shards: Option<u32>,
-    /// Set if later decisions depend on its cause.
-    pub cause: Option<PlanCause>,
-    /// Its failure is only a suspicion (GRAY-1).
-    pub is_excused: bool,
-}
-
-impl From<Plan> for NewPlan {
-    fn from(plan: Plan) -> Self {
-        Self { plan, shards: None, cause: None, is_excused: false }
-    }
-}
-
 impl Command {
-    pub(crate) fn with_kind(mut self, new: FailureKind) -> Self {
-        if let Self::Evict { kind, .. } | Self::Refuse { kind, .. } | Self::Fail { kind, .. } =
-            &mut self
-        {
-            *kind = Some(new);
-        }
-        self
-    }
-
     /// Marks a [`Self::CommitCheckpoint`] as that of a recovery checkpoint.
     #[must_use]
     pub fn for_recovery(mut self) -> Self {

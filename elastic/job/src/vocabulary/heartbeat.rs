@@ -1,13 +1,13 @@
 //! The heartbeat, in which an agent reports to the leader and asks it to renew its lease.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
 #[cfg(doc)]
 use super::FromWorker;
 use crate::{
-    Era, Generation, Step, WorkerId,
+    Era, Generation, Incarnation, NodeId, Step, StoreId, WorkerId,
     access::{Access, ProbeTime},
     clock::Reading,
     explosion::NodeRises,
@@ -15,8 +15,9 @@ use crate::{
     health::NodeHealth,
     hosts::MachineId,
     measurements::{Measurements, Shortage},
+    plan::WorkerRef,
     probe::Diagnosis,
-    report::NodeReport,
+    report::WorkerReport,
     state::inheritance::Inheritance,
     storage::StorageError,
 };
@@ -29,14 +30,35 @@ pub struct Heartbeat {
     pub sent_micros: u64,
     /// The job's time at the node.
     pub clock: Option<Reading>,
-    pub report: NodeReport,
+    pub node: NodeId,
+    pub store: StoreId,
+    /// A random number for this process start, until it has an incarnation.
+    pub boot: u64,
+    /// Its incarnation, once admitted.
+    pub incarnation: Option<Incarnation>,
+    /// Where its control endpoint listens.
+    pub address: SocketAddr,
+    /// Number of device slots.
+    pub slots: u32,
+    /// The agent's process.
+    pub pid: u32,
+    /// It was told to leave (a signal, a notice, `elastic drain`).
+    pub leaving: bool,
+    /// It was told to stop the job (`elastic stop`).
+    pub stop_job: bool,
+    /// The newest step in this node's records, of any process start: what was
+    /// lost when everything died.
+    pub recorded: Step,
+    /// Whether it sees in its checkpoint folder what the leader writes there; none
+    /// before it could know (LG-3).
+    pub shared: Option<bool>,
+    /// Nodes whose connection was reset and whose port refuses (LS-2).
+    pub dead_peers: Vec<(NodeId, u64)>,
+    pub workers: Vec<WorkerReport>,
     pub machine: Option<MachineId>,
     pub health: NodeHealth,
-    /// The kind of each fatal error in the report.
+    /// The kind of each fatal error in `workers`.
     pub failures: Vec<(WorkerId, FailureKind)>,
-    /// The kinds that `compat` has guessed from the errors' texts, for callers of the older API.
-    #[serde(skip)]
-    pub guessed_failures: Vec<(WorkerId, FailureKind)>,
     /// A write that keeps failing on the node.
     pub storage_error: Option<StorageError>,
     /// The node's uncommitted saves that are recovery checkpoints.
@@ -62,7 +84,7 @@ pub struct Heartbeat {
     pub failed_growth: Option<(u32, u32)>,
     /// The best [`FromWorker::Diagnosed`] of the newest generation.
     pub diagnosis: Option<Diagnosis>,
-    /// Live workers that are silent or hung. The report shows those past their timeout as dying.
+    /// Live workers that are silent or hung. `workers` shows those past their timeout as dying.
     pub unresponsive: Vec<WorkerId>,
     /// The newest generation that the node knows of.
     pub generation: Generation,
@@ -82,8 +104,6 @@ pub struct Heartbeat {
     pub uploads: Vec<(WorkerId, Upload)>,
     /// The paces of those uploads, until their step is saved.
     pub upload_paces: Vec<UploadPace>,
-    /// All its workers have sent [`FromWorker::ChecksLoads`].
-    pub checks_loads: bool,
 }
 
 /// Identifies a save: its step, and the generation that began it.
@@ -136,20 +156,31 @@ pub struct FinalChecksums {
 }
 
 impl Heartbeat {
-    /// A heartbeat with nothing but the report.
+    /// The heartbeat of a node with one slot that has just started, and has nothing to report.
     #[must_use]
-    pub fn new(sent_micros: u64, report: NodeReport) -> Self {
+    pub fn new(node: NodeId, store: StoreId, boot: u64, address: SocketAddr) -> Self {
         Self {
-            sent_micros,
+            sent_micros: 0,
             clock: None,
-            report,
+            node,
+            store,
+            boot,
+            incarnation: None,
+            address,
+            slots: 1,
+            pid: 1,
+            leaving: false,
+            stop_job: false,
+            recorded: Step(0),
+            shared: None,
+            dead_peers: Vec::new(),
+            workers: Vec::new(),
             machine: None,
             preempted: false,
             time_left: None,
             validation: None,
             health: Vec::new(),
             failures: Vec::new(),
-            guessed_failures: Vec::new(),
             storage_error: None,
             recovery_saves: Vec::new(),
             trains_on: false,
@@ -171,7 +202,12 @@ impl Heartbeat {
             probe_time: None,
             uploads: Vec::new(),
             upload_paces: Vec::new(),
-            checks_loads: false,
         }
+    }
+
+    /// Names one of the node's workers.
+    #[must_use]
+    pub fn worker_ref(&self, worker: WorkerId) -> Option<WorkerRef> {
+        Some(WorkerRef { node: self.node.clone(), incarnation: self.incarnation?, worker })
     }
 }

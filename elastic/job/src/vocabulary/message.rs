@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{FinalChecksums, Heartbeat, SaveKey, Upload};
 use crate::unstable::{
-    cost::{FirstProfile, Profile, ScriptMemory},
+    cost::{Profile, ScriptMemory},
     gpus::{KernelCheck, NcclTimes},
     links::{Diagnosis, Probe},
 };
@@ -18,11 +18,9 @@ use crate::{
     activity::Activity,
     admission::TokenChange,
     clock::Reading,
-    codec::DecodeError,
     explosion::Rise,
     failure::FailureKind,
     health::Health,
-    message::Broken,
     plan::{Plan, Seal},
     reforming::Pulse,
     report::{Digests, FinalReport, Progress, ResumeTiming, SaveFailed, Sealed, ShardSaved},
@@ -120,21 +118,8 @@ impl From<Heartbeat> for AgentMessage {
     }
 }
 
-/// The encoding of a message on a worker's pipe, in one frame or in several. Custom workers may be
-/// of an older release, so released messages keep their bytes.
-pub trait Frame: Sized {
-    /// What a receiver keeps between the frames of one message.
-    type Partial: Default + std::fmt::Debug + Send;
-
-    fn encode(self) -> Vec<Vec<u8>>;
-
-    /// Returns the message that this frame completes, if any. Fails if the frame is malformed.
-    fn decode(frame: &[u8], partial: &mut Self::Partial) -> Result<Option<Self>, DecodeError>;
-}
-
-/// From an agent to its worker. A worker exits on what it does not know, so send a new message, or
-/// set a new field, only if it has asked for it.
-#[derive(Clone, PartialEq, Debug)]
+/// From an agent to its worker, which is of the same release.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum ToWorker {
     /// The first message.
     Start {
@@ -157,11 +142,15 @@ pub enum ToWorker {
     /// The worker may vote on and apply steps until then, on the clock that counts suspended time.
     Lease { until_micros: u64 },
     /// Stop as the plan says, and report the state.
-    Plan(Assignment),
+    Plan {
+        plan: Box<Plan>,
+        /// `None` if the plan leaves the worker out.
+        rank: Option<u32>,
+    },
     Seal {
         seal: Box<Seal>,
-        /// The generation's leaving ranks (STOP-1). [`FromWorker::HandsOver`] asks for them.
-        leavers: Option<Vec<u32>>,
+        /// The generation's leaving ranks (STOP-1).
+        leavers: Vec<u32>,
     },
     /// The job is over.
     End,
@@ -171,32 +160,25 @@ pub enum ToWorker {
     TimedOut(Generation),
     /// The step of the newest checkpoint, and the expected time between two rollbacks.
     Outlook { saved: Step, between_rollbacks: Duration },
-    /// Stop writing this save. [`FromWorker::Upload`] asks for it.
+    /// Stop writing this save.
     CancelSave(SaveKey),
 }
 
-/// A plan, and one worker's part in it.
-#[derive(Clone, PartialEq, Debug)]
-pub struct Assignment {
-    pub plan: Box<Plan>,
-    /// `None` if the plan leaves the worker out.
-    pub rank: Option<u32>,
-    /// The chosen shard degree. A [`FromWorker::Profile`] with `auto` asks for it.
-    pub shards: Option<u32>,
-    /// The plan follows a collective failure without a culprit, so its mesh probes its links
-    /// (LINK-1). [`FromWorker::ProbesLinks`] asks for it.
-    pub probes_links: bool,
+/// The end of a generation's collectives, as one rank saw it. Its JSON is in `events.jsonl`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Broken {
+    pub generation: Generation,
+    pub rank: u32,
+    /// The error, for people.
+    pub reason: String,
+    /// The ranks that the error names as lost or late.
+    #[serde(default)]
+    pub blamed: Vec<u32>,
+    /// The last operations, oldest first: which was under way, and who was missing.
+    pub operations: Vec<String>,
 }
 
-impl Assignment {
-    /// An assignment without the optional fields, which a worker has to ask for.
-    #[must_use]
-    pub fn new(plan: Plan, rank: Option<u32>) -> Self {
-        Self { plan: Box::new(plan), rank, shards: None, probes_links: false }
-    }
-}
-
-/// From a worker to its agent. It is sent by variant index: append variants, and change none.
+/// From a worker to its agent.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum FromWorker {
     /// Its model is built, and it accepts tensor connections at this address.
@@ -261,8 +243,6 @@ pub enum FromWorker {
     RecoverySave(Generation, Step),
     /// Asks for a [`ToWorker::Outlook`], now and whenever the newest checkpoint changes.
     AskOutlook,
-    /// Asks for the `leavers` of each [`ToWorker::Seal`]. Comes before [`Self::Ready`].
-    HandsOver,
     /// It takes over communicators that took this long to create in the background (GN-6).
     ConnectedInBackground(Duration),
     /// Its loss has risen, exploded or recovered (DIV-2). Comes before the [`Self::Step`].
@@ -284,12 +264,8 @@ pub enum FromWorker {
     Probed(Probe),
     /// Comes before its [`Self::Accuses`].
     Diagnosed(Diagnosis),
-    /// What workers of 0.2.0 send in place of [`Self::Profile`].
-    FirstProfile(Box<FirstProfile>),
     /// The bytes per second of a typical link in the latest probe.
     LinkRate(u64),
-    /// Asks for [`Assignment::probes_links`]. Comes before [`Self::Ready`].
-    ProbesLinks,
     /// Its model and memory. Comes before [`Self::Ready`].
     Profile(Box<Profile>),
     /// The bytes per second of this node's links, if all are slow. Follows [`Self::LinkRate`].
@@ -300,8 +276,6 @@ pub enum FromWorker {
     OutOfMemory(crate::measurements::Shortage, String),
     /// It has begun to write a shard, or has ended that. The end follows the write's result.
     Upload(Upload),
-    /// It checks a checkpoint's files while it loads them (LOAD-1). Comes before [`Self::Ready`].
-    ChecksLoads,
     /// How long the reads of its load have moved no bytes. Sent with each sample during a load.
     ReadStall(Duration),
     /// How long a validation took. Comes before its [`Self::Validated`] or [`Self::Finished`].

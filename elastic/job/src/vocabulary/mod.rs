@@ -1,9 +1,7 @@
 //! The vocabulary of a running job: commands, events and messages.
 //!
-//! Nothing here is a stable interface. The enums are exhaustive and their handlers have no wildcard
-//! arms, so the compiler finds every place that must handle a new variant. Only filters, which look
-//! for particular variants, have them. The released types of the same names are converted in
-//! `crate::compat`, which a new variant does not touch.
+//! The enums are exhaustive and their handlers have no wildcard arms, so the compiler finds every
+//! place that must handle a new variant. Only filters, which look for particular variants, have them.
 
 mod command;
 mod event;
@@ -12,12 +10,12 @@ mod message;
 
 use std::sync::Arc;
 
-pub use command::{Command, NewPlan};
+pub use command::Command;
 pub use event::Event;
 pub use heartbeat::{FinalChecksums, Heartbeat, SaveKey, Upload, UploadPace};
-pub use message::{AgentMessage, Assignment, Frame, FromWorker, ToWorker};
+pub use message::{AgentMessage, Broken, FromWorker, ToWorker};
 
-use crate::{entry::Entry, planner::Effect, replicated::StateMachine, unstable::JobState};
+use crate::{planner::Effect, replicated::StateMachine, stored::Entry, unstable::JobState};
 
 /// What the leader is to do now.
 #[derive(Clone, Debug, Default, PartialEq)]

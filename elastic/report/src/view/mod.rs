@@ -138,10 +138,10 @@ impl Journal {
         if let Some(history) = &self.history {
             let end = (!view.is_going()).then_some(history.incidents.until().0);
             view.nodes.fill_from(history, end);
-            let revisions = Timeline::of(&history.incidents).revisions();
+            let revisions = history.incidents.revisions();
             view.revisions = revisions.iter().map(|(_, text)| text.as_str()).collect();
             if self.events.iter().next().is_none() {
-                view.ranks = Timeline::of(&history.incidents).ranks();
+                view.ranks = history.incidents.ranks();
             }
         }
         let going = overview.filter(|overview| !overview.condition.has_ended());

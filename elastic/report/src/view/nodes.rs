@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use job::{
     Incarnation, NodeId,
     incident::History,
-    unstable::{Event, Timeline, record::without_layout},
+    unstable::{Event, Timeline},
 };
 use serde::Serialize;
 
@@ -48,13 +48,13 @@ impl<'a> Nodes<'a> {
             | Event::NodeRefused { node, cause, at, .. } => {
                 self.set(node, at.0, State::Absent, cause)
             }
-            Event::Planned { mesh, reason, at, .. } => {
+            Event::Planned { mesh, brief, at, .. } => {
                 self.mesh = mesh;
                 let mesh: BTreeSet<_> = mesh.iter().collect();
                 for (node, changes) in &mut self.changes {
                     let trained = changes.last().is_some_and(|last| last.1 == State::Training);
                     if trained && !mesh.contains(node) {
-                        changes.push((at.0, State::Standby, without_layout(reason)));
+                        changes.push((at.0, State::Standby, brief.clone()));
                     }
                 }
                 mesh.into_iter().for_each(|node| self.set(node, at.0, State::Training, ""));
@@ -93,7 +93,7 @@ impl<'a> Nodes<'a> {
             return;
         }
         let incidents = history.incidents.list();
-        let latest_mesh = Timeline::of(&history.incidents).ranks();
+        let latest_mesh = history.incidents.ranks();
         let first = incidents.first().map_or(latest_mesh, |first| &first.mesh_before);
         first.iter().for_each(|node| self.set(node, history.founded.0, State::Training, ""));
         for incident in incidents {
@@ -120,7 +120,7 @@ impl<'a> Nodes<'a> {
     fn set(&mut self, node: &'a NodeId, at: u64, state: State, cause: &'a str) {
         let changes = self.changes.entry(node).or_default();
         if changes.last().is_none_or(|last| last.1 != state) {
-            changes.push((at, state, without_layout(cause)));
+            changes.push((at, state, cause.clone()));
         }
     }
 }

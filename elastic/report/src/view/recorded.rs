@@ -39,7 +39,7 @@ impl Journal {
     /// The job's status: from a running node, else the record, else a node's copy of the history.
     pub(super) fn overview(&self) -> Option<&Overview> {
         let recorded = self.record.as_ref().map(|record| &record.overview);
-        self.live.as_ref().or(recorded).or_else(|| Overview::recorded_in(self.history.as_ref()?))
+        self.live.as_ref().or(recorded).or_else(|| self.history.as_ref()?.overview.as_deref())
     }
 }
 

@@ -9,7 +9,7 @@ use job::{
     reforming::LOST_QUORUM,
     unstable::{
         Event, Timeline,
-        record::{Overview, Pause, without_layout},
+        record::{Overview, Pause},
     },
 };
 use serde::Serialize;
@@ -84,7 +84,7 @@ impl<'a> Incident<'a> {
         Self {
             start,
             end: start.saturating_add(pause.micros()),
-            causes: vec![without_layout(&incident.cause)],
+            causes: vec![incident.cause.clone()],
             is_cause_assumed: false,
             failure: incident.failure,
             ranks: (incident.mesh_before.len(), incident.mesh_after.len()),
@@ -112,7 +112,7 @@ impl<'a> WallTime<'a> {
                 self.spend_current_kind(at.0);
                 self.doing = Doing::Starting;
             }
-            Event::Planned { mesh, reason, failure, noticed, generation, at, .. } => {
+            Event::Planned { mesh, brief, failure, noticed, generation, at, .. } => {
                 let mut failure = *failure;
                 let starts_era = generation.0 == 1;
                 if let Doing::Training { logged } = self.doing {
@@ -139,7 +139,7 @@ impl<'a> WallTime<'a> {
                         incident.is_cause_assumed |= incident.causes.is_empty();
                         incident.causes.push(LOST_QUORUM.to_owned());
                     }
-                    incident.causes.push(without_layout(reason));
+                    incident.causes.push(brief.clone());
                     incident.failure |= failure;
                     incident.ranks.1 = mesh.len();
                     let kind = if mesh.is_empty() { "wait_for_nodes" } else { "abort" };
@@ -170,7 +170,7 @@ impl<'a> WallTime<'a> {
                     if let Some(cause) = last.causes.first_mut()
                         && std::mem::take(&mut last.is_cause_assumed)
                     {
-                        *cause = without_layout(&incident.cause);
+                        *cause = incident.cause.clone();
                     }
                     let restore = last.phases.get("restore").copied().unwrap_or(0);
                     let rebuild = timing.rebuild_micros.min(restore);
@@ -249,12 +249,10 @@ impl<'a> WallTime<'a> {
     /// that began after the history was written.
     fn prefer_measured(&mut self) -> usize {
         // The history of an older release has no figures that the logs lack.
-        let history = self
-            .history
-            .filter(|history| Overview::recorded_in(history).is_some() || self.end == 0);
+        let history = self.history.filter(|history| history.overview.is_some() || self.end == 0);
         let mut measured = std::mem::take(&mut self.measured);
         if let Some(History { incidents: known, .. }) = history {
-            for (incident, pause) in Timeline::of(known).with_pauses() {
+            for (incident, pause) in known.with_pauses() {
                 let row = Incident::measured(incident, pause, known.until().0);
                 measured.entry(incident.noticed.0).or_insert(row);
             }

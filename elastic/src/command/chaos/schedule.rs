@@ -55,8 +55,7 @@ pub(super) fn choose(args: &ChaosArgs, config: &Config) -> Result<Scenario> {
         (1..=MAX_FAULTS).contains(&count),
         "--every {every:?} puts {count} faults within --duration: change one, for 1 to {MAX_FAULTS}"
     );
-    let released = || args.faults.iter().map(Fault::from_released).collect();
-    let mut kinds = args.exact_faults.0.clone().unwrap_or_else(released);
+    let mut kinds = args.faults.clone();
     kinds.extend(args.outages.iter().cloned());
     if kinds.is_empty() {
         kinds = defaults(config, nodes, asks_for_bucket(args, config));

@@ -237,11 +237,10 @@ impl<'a> Simulation<'a> {
         } else {
             None
         };
-        let faults: Vec<_> = self.scenario.faults.iter().map(Fault::closest_released).collect();
         let json = json!({
             "verdict": if untested.is_some() { INCONCLUSIVE } else if passed { "pass" } else { "fail" },
             "goodput": own.map(|row| row.goodput),
-            "faults": faults,
+            "faults": self.scenario.faults,
             "seed": self.scenario.seed,
             "simulations": rows,
         });

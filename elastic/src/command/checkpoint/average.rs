@@ -11,7 +11,7 @@ use super::{
     Error, FILE_BYTES, Selected, convert::dtype, found, hugging_face::Model, is_checkpoint,
     is_model_key,
 };
-use crate::cli::ExportDtype;
+use config::schema::ExportDtype;
 
 /// Each source checkpoint holds its index in memory, and up to 256 files open.
 const MAX_SOURCES: usize = 64;

@@ -13,13 +13,14 @@ use hub::saved::step_of;
 use job::unstable::record::Score;
 use script_export::OMITTED;
 
-use crate::cli::{CkptCommand, ExportDtype};
+use crate::command::checkpoint::args::CkptCommand;
 use crate::command::{fail, print};
 use crate::exit::Exit;
+use config::schema::ExportDtype;
 
 use super::bar::Bar;
 use super::hugging_face::{about, from_hf, to_hf, to_litgpt};
-use super::{AddedCommand, Error, average, best, conclude, is_checkpoint, newest, torchtitan};
+use super::{Error, average, best, conclude, is_checkpoint, newest, torchtitan};
 
 /// What safetensors hold.
 const TENSORS: &str = "tensors";
@@ -65,7 +66,8 @@ pub(super) fn run(command: CkptCommand) -> Exit {
             })
         }
         CkptCommand::ToHf(args) => {
-            converted(&args.target, TENSORS, |progress| to_hf(&args, Inexact::Refuse, progress))
+            let inexact = Inexact::allowed_if(args.drop_expert_bias);
+            converted(&args.target, TENSORS, |progress| to_hf(&args, inexact, progress))
         }
         CkptCommand::ToPeft { source, target, export_dtype } => {
             converted(&target, TENSORS, |progress| {
@@ -82,28 +84,18 @@ pub(super) fn run(command: CkptCommand) -> Exit {
                 Ok(to_safetensors(&source, &target, progress)?)
             })
         }
+        CkptCommand::Average(args) => {
+            converted(&args.out, TENSORS, |progress| average::run(&args, progress))
+        }
+        CkptCommand::ToLitgpt(args) => {
+            converted(&args.target, TENSORS, |progress| to_litgpt(&args, progress))
+        }
+        CkptCommand::ToTorchtitan(args) => {
+            converted(&args.target, VALUES, |progress| torchtitan::run(&args, progress))
+        }
         CkptCommand::Ls { .. } | CkptCommand::Verify { .. } | CkptCommand::Show(_) => Ok(()),
     };
     conclude(done)
-}
-
-impl AddedCommand {
-    pub(in crate::command) fn run(&self) -> Exit {
-        conclude(match self {
-            Self::ToHf { args, drop_expert_bias } => converted(&args.target, TENSORS, |progress| {
-                to_hf(args, Inexact::allowed_if(*drop_expert_bias), progress)
-            }),
-            Self::Average(args) => {
-                converted(&args.out, TENSORS, |progress| average::run(args, progress))
-            }
-            Self::ToLitgpt(args) => {
-                converted(&args.target, TENSORS, |progress| to_litgpt(args, progress))
-            }
-            Self::ToTorchtitan(args) => {
-                converted(&args.target, VALUES, |progress| torchtitan::run(args, progress))
-            }
-        })
-    }
 }
 
 /// Converts, and says what was written, and what was not: the target holds only `kept`.
@@ -252,7 +244,7 @@ fn told(difference: &Difference) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::{FromHfArgs, HfModel, ToHfArgs};
+    use crate::command::checkpoint::args::{FromHfArgs, HfModel, ToHfArgs};
 
     #[test]
     fn a_hugging_face_model_comes_back_in_the_type_that_is_asked_for() {
@@ -262,6 +254,7 @@ mod tests {
         let model =
             HfModel { heads: Some(2), hf_assets_path: None, model_name: None, model_flavor: None };
         let to = ToHfArgs {
+            drop_expert_bias: false,
             source: golden.join("titan_v022"),
             target: hf.clone(),
             model: model.clone(),
@@ -299,8 +292,14 @@ mod tests {
                 model_name: None,
                 model_flavor: None,
             };
-            let to =
-                ToHfArgs { source, target, model, export_dtype: None, max_shard_size: 1 << 30 };
+            let to = ToHfArgs {
+                source,
+                target,
+                model,
+                export_dtype: None,
+                max_shard_size: 1 << 30,
+                drop_expert_bias: false,
+            };
             let exported =
                 to_hf(&to, Inexact::Refuse, &mut |_, _| ()).map_err(|error| error.to_string());
             assert_eq!(to.target.exists(), exported.is_ok());

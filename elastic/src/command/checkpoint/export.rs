@@ -23,7 +23,7 @@ use super::{
     is_model_key, lora, newest,
 };
 use crate::{
-    cli::{HfModel, ToHfArgs},
+    command::checkpoint::args::{HfModel, ToHfArgs},
     console,
 };
 
@@ -158,7 +158,14 @@ fn ensure(
         Format::Peft => lora::to_peft(&source, &target, export_dtype, Inexact::Warn, progress)?,
         Format::HuggingFace => {
             let model = HfModel { hf_assets_path, ..NO_FLAGS };
-            let args = ToHfArgs { source, target, model, export_dtype, max_shard_size: FILE_BYTES };
+            let args = ToHfArgs {
+                source,
+                target,
+                model,
+                export_dtype,
+                max_shard_size: FILE_BYTES,
+                drop_expert_bias: false,
+            };
             to_hf(&args, Inexact::Warn, progress)?
         }
         Format::Litgpt => {

@@ -27,8 +27,10 @@ use super::{
     convert::{Inexact, chosen, dtype, opened},
     is_model_key, newest, whole as absolute_path,
 };
+use config::schema::ExportDtype;
+
 use crate::{
-    cli::{ExportDtype, FromHfArgs, HfModel, ToHfArgs},
+    command::checkpoint::args::{FromHfArgs, HfModel, ToHfArgs},
     console,
     tokenizer::Tokenizer,
 };

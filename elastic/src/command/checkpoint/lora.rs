@@ -21,7 +21,7 @@ use super::{
     hugging_face::about,
     newest, whole as absolute_path,
 };
-use crate::cli::ExportDtype;
+use config::schema::ExportDtype;
 
 /// Written last, so it marks an export as complete.
 pub(super) const ADAPTER_CONFIG: &str = hub::peft::CONFIG_FILE;

@@ -2,6 +2,7 @@
 //! (CKPT-1), and the same in other formats. What is read stays as it is, also
 //! what is damaged.
 
+mod args;
 mod average;
 mod bar;
 mod convert;
@@ -27,10 +28,10 @@ use hub::saved::{self, Found, Saved, found, is_checkpoint, whole};
 use job::unstable::record::Score;
 
 use super::{fail, print};
-use crate::cli::{CkptCommand, ToHfArgs};
 use crate::exit::Exit;
 use bar::Bar;
 
+pub(super) use args::CkptCommand;
 pub(super) use bar::Lines;
 pub(crate) use export::export_patiently;
 pub(super) use export::locked;
@@ -69,28 +70,6 @@ impl From<saved::Error> for Error {
     fn from(error: saved::Error) -> Self {
         Self::Path(error.into())
     }
-}
-
-/// The commands that [`CkptCommand`] lacks.
-#[derive(Debug, clap::Subcommand)]
-pub(super) enum AddedCommand {
-    #[command(aliases = ["convert_to_hf", "convert_to_hf.py"])]
-    ToHf {
-        #[command(flatten)]
-        args: ToHfArgs,
-        /// Leave out an expert bias that the format lacks. The export may then choose other experts.
-        #[arg(long, alias = "drop_expert_bias")]
-        drop_expert_bias: bool,
-    },
-    /// Average the weights of several checkpoints.
-    Average(average::AverageArgs),
-    /// Export a checkpoint's model as LitGPT's lit_model.pth. LoRA adapters are merged into it.
-    ToLitgpt(hugging_face::ToLitgptArgs),
-    /// Convert a checkpoint for torchtitan 0.4.0, with its optimizer state. 0.2.2 needs no conversion.
-    #[command(
-        after_help = "To resume from it, the recipe needs checkpointer.exclude_from_loading = [\"dataloader\"]."
-    )]
-    ToTorchtitan(torchtitan::ToTorchtitanArgs),
 }
 
 /// Runs one of the commands.

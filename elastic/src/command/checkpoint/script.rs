@@ -15,7 +15,8 @@ use super::{
     convert::{chosen, dtype, opened},
     hugging_face::about,
 };
-use crate::cli::{ExportDtype, ToHfArgs};
+use crate::command::checkpoint::args::ToHfArgs;
+use config::schema::ExportDtype;
 
 /// The description in the checkpoint that `path` stands for, if a script has saved one.
 pub(in crate::command) fn described(path: &Path) -> Result<Option<Description>, Error> {

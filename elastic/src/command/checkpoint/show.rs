@@ -10,7 +10,7 @@ use dcp::{Checkpoint, Digest, Region, Segment, Value};
 use serde::Serialize;
 use serde_json::{Value as Json, json};
 
-use crate::cli::ShowArgs;
+use crate::command::checkpoint::args::ShowArgs;
 
 use super::bar::Bar;
 use super::{Error, newest};

@@ -11,7 +11,7 @@ use super::{
     Error, FILE_BYTES,
     hugging_face::{Model, about},
 };
-use crate::{cli::HfModel, console};
+use crate::{command::checkpoint::args::HfModel, console};
 
 /// Arguments of `elastic ckpt to-torchtitan`.
 #[derive(Debug, clap::Args)]

@@ -13,7 +13,7 @@ use job::{
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::{Finding, Line, Mark, compat::blamed_ranks, rendezvous::list, trial::Outcome};
+use super::{Finding, Line, Mark, rendezvous::list, trial::Outcome};
 use crate::command::{bytes, counted};
 
 /// The ratio of measured to estimated step time that gets a note.
@@ -274,7 +274,8 @@ impl<'a> Verdict<'a> {
         for event in of_kind(&self.events, "collective_broke") {
             let (node, reason) = (&event["node"], text(&event["reason"]));
             let Some(mesh) = meshes.get(&event["generation"].as_u64()) else { continue };
-            for peer in blamed_ranks(reason).filter_map(|rank| mesh.get(rank)) {
+            let ranks = event["blamed"].as_array().into_iter().flatten().filter_map(Value::as_u64);
+            for peer in ranks.filter_map(|rank| mesh.get(rank as usize)) {
                 let ends: &mut BTreeMap<_, _> = blamed.entry(link(node, peer)).or_default();
                 ends.insert(text(node), reason);
             }

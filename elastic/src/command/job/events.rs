@@ -6,7 +6,7 @@ use actors::observer::COLLECTIVE_BROKE;
 use clap::Args;
 use job::{
     incident::Incident,
-    message::Broken,
+    unstable::Broken,
     unstable::{Event, Timeline, record::Pause},
 };
 
@@ -65,7 +65,7 @@ pub(in crate::command) fn run(
             let local = if remote.names_job() { None } else { report::latest_history(agents.dump) };
             let newest =
                 local.into_iter().chain(shared).max_by_key(job::incident::History::version);
-            newest.map(|history| Timeline::of(&history.incidents).clone())
+            newest.map(|history| history.incidents.clone())
         }
     };
     let incidents = merge_incidents(&log_lines, latest.as_ref());
@@ -102,7 +102,8 @@ pub(in crate::command) fn run(
         ));
     }
     if details.verbose {
-        for Broken { rank, generation, reason, operations } in of_kind(&log_lines, COLLECTIVE_BROKE)
+        for Broken { rank, generation, reason, operations, .. } in
+            of_kind(&log_lines, COLLECTIVE_BROKE)
         {
             print_line(&format!("generation {generation}, rank {rank} saw: {reason}"));
             operations.iter().for_each(|line| print_line(&format!("    {line}")));

@@ -15,7 +15,7 @@ mod tests;
 mod totals;
 
 use anyhow::{Result, anyhow, bail};
-use clap::{Arg, Args};
+use clap::Args;
 
 pub(super) use self::{
     cluster::ClusterArgs, cost::PriceArgs, input::Input, instance_type::InstanceType, sizes::Sizes,
@@ -27,14 +27,7 @@ use crate::{
     exit::Exit,
 };
 
-const CONFIG_HELP: &str = "TOML configuration file, Python script, or a model to fine-tune with LoRA. \
-                           Without one, every setting has its default. For a torchtitan 0.2.2 file, \
-                           use --job.config_file FILE instead";
-const NODES_HELP: &str = "Number of nodes, or a range to compare in a table. Without it, the job's \
-                          elastic.min_nodes counts";
-
 #[derive(Args)]
-#[command(mut_args = widen)]
 pub(super) struct Plan {
     #[command(flatten)]
     args: PlanArgs,
@@ -42,21 +35,13 @@ pub(super) struct Plan {
     options: Options,
 }
 
-/// Lets two of the released arguments take more.
-fn widen(arg: Arg) -> Arg {
-    match arg.get_id().as_str() {
-        "config" => arg.help(CONFIG_HELP),
-        "nodes" => arg
-            .value_name("N|MIN:MAX")
-            .help(NODES_HELP)
-            .allow_negative_numbers(true)
-            .value_parser(|text: &str| sizes::parse(text).map(|(min, _)| min)),
-        _ => arg,
-    }
+/// The start of `--nodes N|MIN:MAX`.
+pub(crate) fn smallest_size(text: &str) -> Result<u32, String> {
+    sizes::parse(text).map(|(min, _)| min).map_err(|error| error.to_string())
 }
 
-// Separate from the public `PlanArgs`, which cannot gain fields. clap would take a doc comment here
-// for the description of the command.
+// What is the same for each size of a range. clap would take a doc comment here for the description
+// of the command.
 #[derive(Default, Args)]
 struct Options {
     /// Print the main figures as JSON, in bytes and seconds.
@@ -75,12 +60,6 @@ struct Options {
     /// Whether `--nodes` and `--gpus-per-node` were left out.
     #[arg(skip)]
     omitted: [bool; 2],
-}
-
-impl From<PlanArgs> for Plan {
-    fn from(args: PlanArgs) -> Self {
-        Self { args, options: Options::default() }
-    }
 }
 
 impl Plan {

@@ -2,7 +2,7 @@ use common::error::describe;
 use job::estimate::Rates;
 
 use super::*;
-use crate::command::{command_line, extended::Extended, line::Command, parse::parse};
+use crate::command::{command_line, line::Command, parse::parse};
 
 fn plan_of(arguments: &[&str]) -> Result<String, String> {
     let words =
@@ -10,9 +10,7 @@ fn plan_of(arguments: &[&str]) -> Result<String, String> {
     // `parse` only prints clap's errors.
     let (flags, _) = config::split_arguments(words.clone());
     command_line().try_get_matches_from(flags).map_err(|error| error.to_string())?;
-    let Ok(Extended::New(Command::Plan(plan))) = parse(&words, &|_| None) else {
-        panic!("no plan")
-    };
+    let Ok(Command::Plan(plan)) = parse(&words, &|_| None) else { panic!("no plan") };
     text(*plan).map_err(describe)
 }
 

@@ -1,70 +1,41 @@
-//! All arguments of `elastic run`, and the choice between training, supervising and printing.
+//! Completes the arguments of `elastic run`, and chooses between training, supervising and printing.
 
 use std::path::Path;
 
 use anyhow::Result;
-use clap::Args;
 use config::{Keys, schema::Device::Auto};
 
 use super::{examples, setup};
 use crate::{
     cli::RunArgs,
-    command::{ExitError, Status, preflight, print},
+    command::{ExitError, preflight, print},
     console,
     exit::Exit,
     launch::supervisor,
 };
 
-#[derive(Default, Args)]
-pub(in crate::command) struct Run {
-    #[command(flatten)]
-    pub(in crate::command) args: RunArgs,
-    /// Folder or URL for checkpoints (checkpoint.folder). A relative path starts in the current
-    /// folder, as for `elastic status`.
-    #[arg(long, value_name = "DIR|URL")]
-    checkpoint_folder: Option<String>,
-    /// Print a short job file, with only the settings that were given, then exit.
-    #[arg(long, conflicts_with_all = ["print_config", "print_examples"])]
-    print_job: bool,
-    /// Print N fine-tuning examples (5 without N) with their loss mask, and counts of dropped and
-    /// truncated records, then exit.
-    #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "5")]
-    #[arg(conflicts_with = "print_config")]
-    print_examples: Option<usize>,
-    /// Start this node again if it crashes or exits with 1, 75 or 76, up to 20 times a day. A node
-    /// that was drained, preempted or sent a signal stays out. --fresh takes effect once.
-    #[arg(long)]
-    restart: bool,
-}
-
-impl From<RunArgs> for Run {
-    fn from(args: RunArgs) -> Self {
-        Self { args, ..Self::default() }
-    }
-}
-
-impl Run {
+impl RunArgs {
     /// Adds what clap does not parse. `asks_for_gpus` stands for `--nproc-per-node gpu`.
     pub(in crate::command) fn complete(&mut self, keys: Vec<String>, asks_for_gpus: bool) {
-        self.args.overrides = keys;
+        self.overrides = keys;
         // A relative key would start in the dump folder.
         if let Some(folder) = self.checkpoint_folder.as_deref().map(Path::new) {
             let absolute =
                 std::path::absolute(folder).ok().filter(|_| !dcp::storage::is_url(folder));
             let folder = absolute.as_deref().unwrap_or(folder).display();
-            self.args.overrides.push(format!("--checkpoint.folder={folder}"));
+            self.overrides.push(format!("--checkpoint.folder={folder}"));
         }
-        self.args.fresh &= !supervisor::resumes();
+        self.fresh &= !supervisor::resumes();
         let is_auto = |args| setup::without_script(args).is_none_or(|it| it.elastic.device == Auto);
-        if asks_for_gpus && is_auto(&self.args) {
-            let mut keys = Keys(&self.args.overrides).filter(|key| key != "elastic.device");
+        if asks_for_gpus && is_auto(self) {
+            let mut keys = Keys(&self.overrides).filter(|key| key != "elastic.device");
             keys.push("--elastic.device=cuda".into());
-            self.args.overrides = keys;
+            self.overrides = keys;
         }
     }
 
     pub(in crate::command) fn prints_job(&self) -> bool {
-        self.args.print_config || self.print_job
+        self.print_config || self.print_job
     }
 
     /// Whether this process only starts the node, and restarts it.
@@ -73,16 +44,16 @@ impl Run {
         self.restart && trains && !supervisor::is_supervised()
     }
 
-    pub(in crate::command) fn execute(self) -> Result<Status, ExitError> {
+    pub(in crate::command) fn execute(self) -> Result<Exit, ExitError> {
         Ok(match self.print_examples {
-            _ if self.supervises() => supervisor::supervise(&self.args),
-            _ if self.args.print_config => print_config(&self.args, /* is_short */ false)?.into(),
+            _ if self.supervises() => supervisor::supervise(&self),
+            _ if self.print_config => print_config(&self, /* is_short */ false)?.into(),
             _ if self.print_job => {
-                let args = RunArgs { print_config: true, ..self.args };
+                let args = RunArgs { print_config: true, ..self };
                 print_config(&args, /* is_short */ true)?.into()
             }
-            Some(count) => examples::print(&self.args, count)?.into(),
-            None => super::run(self.args),
+            Some(count) => examples::print(&self, count)?.into(),
+            None => super::run(self),
         })
     }
 }

@@ -16,7 +16,7 @@ use job::{
 
 use super::{closing, explosion, signals::Received};
 use crate::{
-    command::{Status, fail, hold::Hold},
+    command::{fail, hold::Hold},
     console,
     exit::Exit,
     launch::role,
@@ -31,7 +31,7 @@ pub(super) fn conclude(
     hold: &Hold,
     received: &Received,
     success: Exit,
-) -> Status {
+) -> Exit {
     let had_notice = || received.preempted.get().is_some();
     // Ask for a replacement if this node's fault has stopped the job, or if its preemption notice
     // came too late for the job to record it.
@@ -64,7 +64,7 @@ pub(super) fn conclude(
     if let (Some(why), Outcome::Left | Outcome::Stopped) = (received.dead_gpu.get(), &ended.outcome)
     {
         let advice = format!("Without a reboot, it may then need `elastic readmit {node}`");
-        return fail(Status::NodeUnfit, &format!("node {node} has left the job: {why}. {advice}"));
+        return fail(Exit::NodeUnfit, &format!("node {node} has left the job: {why}. {advice}"));
     }
     let is_held = match ended.outcome {
         Outcome::Stopped => hold.was_seen() || hold.is_set_promptly(),
@@ -142,7 +142,7 @@ fn is_preempted(job: &JobState, node: &NodeId, had_notice: bool) -> bool {
 }
 
 /// The exit code and the message of a node that the job refused.
-fn refusal(node: &NodeId, kind: FailureKind, why: &str, is_script: bool) -> (Status, String) {
+fn refusal(node: &NodeId, kind: FailureKind, why: &str, is_script: bool) -> (Exit, String) {
     let why = match kind {
         // The job goes on, and the scheduler should find it another machine.
         FailureKind::Quarantined => return (Exit::Left.into(), format!("node {node} is {why}")),
@@ -153,7 +153,7 @@ fn refusal(node: &NodeId, kind: FailureKind, why: &str, is_script: bool) -> (Sta
         }
         _ => why,
     };
-    (Status::NodeUnfit, format!("node {node} was refused by the job: {why}"))
+    (Exit::NodeUnfit, format!("node {node} was refused by the job: {why}"))
 }
 
 #[cfg(test)]
@@ -236,7 +236,7 @@ mod tests {
         assert_eq!(refuse(FailureKind::Quarantined, "reworded").0, Exit::Left.into());
         assert!(refuse(FailureKind::CanaryMismatch, "reworded").1.contains("its script"));
         let (exit, line) = refuse(FailureKind::Other, "quarantined canary");
-        assert_eq!(exit, Status::NodeUnfit);
+        assert_eq!(exit, Exit::NodeUnfit);
         assert_eq!(line, "node a was refused by the job: quarantined canary");
     }
 }

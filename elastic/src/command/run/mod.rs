@@ -8,7 +8,6 @@ mod addresses;
 mod args;
 mod batch;
 mod closing;
-mod compat;
 pub(super) mod dataset;
 pub(super) mod disk;
 mod ending;
@@ -57,20 +56,18 @@ use anyhow::{Context, Result, anyhow};
 use config::Config;
 use job::NodeId;
 
-pub(super) use args::Run;
-
-use super::{Status, fail};
+use super::fail;
 use crate::{cli::RunArgs, command::ExitError, console, exit::Exit, launch::role};
 
 /// Runs this node, or a group of nodes.
-fn run(args: RunArgs) -> Status {
+fn run(args: RunArgs) -> Exit {
     let status = try_run(args).unwrap_or_else(|refusal| refusal);
     console::report_unread();
     status
 }
 
 /// An error is the status of a run that did not start. Its cause has been printed.
-fn try_run(args: RunArgs) -> Result<Status, Status> {
+fn try_run(args: RunArgs) -> Result<Exit, Exit> {
     setup::check_hold_and_driver(&args)?;
     role().group().inspect(|group| console::set_flags(group.flags.clone()));
     console::detach()

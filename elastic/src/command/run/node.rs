@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     cli::RunArgs,
-    command::{Status, fail, hold::Hold, usage},
+    command::{fail, hold::Hold, usage},
     console,
     exit::Exit,
     launch::{
@@ -33,7 +33,7 @@ use crate::{
 
 /// Runs this node to its end. `data` is `training.dataset_path` as it was given. An error is the
 /// status of a node that did not start.
-pub(super) fn run(args: &RunArgs, resolved: &Resolved, data: String) -> Result<Status, Status> {
+pub(super) fn run(args: &RunArgs, resolved: &Resolved, data: String) -> Result<Exit, Exit> {
     let config = &resolved.config;
     let (mut options, size) = options(args, resolved).map_err(usage_error)?;
     check_machine(args, config, &options).map_err(|exit| unfit::exit(config, exit))?;
@@ -124,7 +124,7 @@ fn choose_batch(config: &Config, size: Option<Size>, options: &mut Options) -> O
 }
 
 /// Starts the logs in the node's folder, and records its GPUs and whether its token was given.
-fn prepare_folder(args: &RunArgs, config: &Config, folder: &Path) -> Result<(), Status> {
+fn prepare_folder(args: &RunArgs, config: &Config, folder: &Path) -> Result<(), Exit> {
     logs::start(folder).map_err(|error| unfit::exit(config, usage_error(error)))?;
     usage::record_gpus(folder, if config.uses_gpus() { crate::machine::gpu_count() } else { 0 });
     if args.token.is_some() && !role().group().is_some_and(|group| group.has_generated_token) {

@@ -14,11 +14,10 @@ use job::{
     plan::Purpose,
     unstable::{
         Event, JobState,
-        record::{Pause, StopCause, without_layout},
+        record::{Pause, StopCause},
     },
 };
 
-use super::compat::has_cause;
 use crate::command::{counted, overview, timeline};
 
 /// A recovery that takes longer is reported twice: first its cause, and later its outcome.
@@ -42,7 +41,7 @@ struct Cause {
 
 impl Cause {
     fn new(failure: bool, reason: &str) -> Self {
-        Self { failure, reason: without_layout(&printable(reason)) }
+        Self { failure, reason: printable(reason) }
     }
 
     fn headline(&self) -> String {
@@ -90,12 +89,12 @@ impl Recoveries {
     /// The lines for an event. Only the node that `leads` reports it.
     pub(super) fn on_event(&mut self, event: &Event, state: &JobState, leads: bool) -> Vec<Line> {
         match event {
-            Event::Planned { generation, mesh, reason, failure, .. } => {
+            Event::Planned { generation, mesh, brief, failure, .. } => {
                 let plan = state.plan.as_ref().filter(|plan| plan.generation == *generation);
                 let open = state.incidents().last().filter(|it| it.resumed.is_none());
                 let open = open.filter(|it| it.to == *generation);
                 let mut lines = Vec::from_iter(self.release());
-                let cause = Cause::new(*failure, reason);
+                let cause = Cause::new(*failure, brief);
                 let is_restart = open.is_some_and(|open| was_requested(open, state.stop_cause()));
                 let trains = plan.is_some_and(|plan| plan.purpose == Purpose::Train);
                 if leads && open.is_some() && trains && !mesh.is_empty() && !is_restart {
@@ -170,7 +169,7 @@ pub(super) fn list(state: &JobState) -> String {
             "  {}, step {}: {}. {outcome}\n",
             overview::time(incident.noticed),
             incident.committed.max(incident.restore.unwrap_or_default()),
-            without_layout(&printable(&incident.cause))
+            printable(&incident.cause)
         )
     });
     format!("{}{part}:\n{}", counted(count as usize, "failure"), String::from_iter(rows))
@@ -250,7 +249,7 @@ fn unprinted_cause(incident: &Incident, held: Option<Cause>, has_printed: bool) 
         None if has_printed => return "-".into(),
         Some(last) if has_printed || !incident.failure => last.headline(),
         // Another leader has planned for the first failure, and may not have reported it.
-        Some(last) if last.failure && !has_cause(incident, &last.reason) => {
+        Some(last) if last.failure && !first.contains(&last.reason) => {
             format!("{first}, then {}", last.reason)
         }
         _ => first,
@@ -319,9 +318,9 @@ mod tests {
 
     #[test]
     fn a_later_cause_that_the_incident_has_is_not_repeated() {
-        let cause = "b joins; pp 1 × dp_shard 2, then lost node x".into();
+        let cause = "b joins, then lost node x".into();
         let incident = Incident { cause, ..rollback() };
-        let held = Some(Cause::new(true, "lost node x; pp 1 × dp_shard 1"));
+        let held = Some(Cause::new(true, "lost node x"));
         assert_eq!(unprinted_cause(&incident, held, false), "! b joins, then lost node x.");
     }
 

@@ -3,10 +3,7 @@
 
 use std::path::Path;
 
-use actors::{
-    agent::restart::{Policy, Previous, Revision},
-    unstable::EntryPolicy,
-};
+use actors::agent::restart::{Policy, Previous, Revision};
 use anyhow::{Result, bail};
 use common::error::describe;
 use config::{Config, RECONFIGURE, Resolved};
@@ -225,7 +222,7 @@ impl Restart {
     }
 }
 
-impl EntryPolicy for Restart {
+impl Policy for Restart {
     fn may_resume(&self) -> bool {
         self.may_resume
     }
@@ -238,9 +235,7 @@ impl EntryPolicy for Restart {
     fn check_entry(&self) -> Result<(), String> {
         dataset::other_commit(&self.resolved).map_or(Ok(()), Err)
     }
-}
 
-impl Policy for Restart {
     fn dataset(&self, config: &str) -> Option<String> {
         dataset::digest(&self.resolved.config.adopt(&serde_json::from_str(config).ok()?))
     }
@@ -276,7 +271,7 @@ impl Policy for Restart {
         self.revision(previous).map_err(describe)
     }
 
-    fn retries(&self, job: &job::state::JobState) -> bool {
+    fn retries(&self, job: &job::unstable::JobState) -> bool {
         matches!(job.failure(), Some(FailureKind::Diverged(_)))
             && serde_json::from_str(&job.spec.config).is_ok_and(|job: Config| job.may_roll_back())
     }

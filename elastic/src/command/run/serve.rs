@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     cli::RunArgs,
-    command::{Status, fail},
+    command::fail,
     exit::Exit,
     launch::supervisor::{self, Report},
 };
@@ -41,7 +41,7 @@ pub(super) async fn serve(
     options: Options,
     watch: &Watch,
     received: &Received,
-) -> Result<Status, Status> {
+) -> Result<Exit, Exit> {
     let config = &policy.resolved.config;
     let hold = &policy.hold;
     let preemption = preemption::Source::new(config).map_err(usage_error)?;
@@ -66,7 +66,7 @@ pub(super) async fn serve(
         }
         error => unfit::exit_of(config, error),
     });
-    let mut ended = served.map(|ending| ending.ended).map_err(|error| explain(&error, &folder));
+    let mut ended = served.map_err(|error| explain(&error, &folder));
     if let Some(metrics_server) = metrics_server {
         metrics_server.abort();
     }

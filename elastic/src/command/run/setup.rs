@@ -12,14 +12,14 @@ use transport::control::JoinToken;
 use super::{dataset, fresh, gpus, initial, unfit, usage_error};
 use crate::{
     cli::RunArgs,
-    command::{Status, fail, hold::Hold, preflight, worker},
+    command::{fail, hold::Hold, preflight, worker},
     console,
     exit::Exit,
     launch::role,
 };
 
 /// Refuses a job that is on hold, and a machine whose GPU driver does not work.
-pub(super) fn check_hold_and_driver(args: &RunArgs) -> Result<(), Status> {
+pub(super) fn check_hold_and_driver(args: &RunArgs) -> Result<(), Exit> {
     if !role().checks_start() {
         return Ok(());
     }
@@ -33,11 +33,11 @@ pub(super) fn check_hold_and_driver(args: &RunArgs) -> Result<(), Status> {
     }
     let wants_cpu =
         || without_script(args).is_some_and(|config| config.elastic.device == Device::Cpu);
-    gpus::check_driver(wants_cpu).map_err(|error| fail(Status::NodeUnfit, &describe(error)))
+    gpus::check_driver(wants_cpu).map_err(|error| fail(Exit::NodeUnfit, &describe(error)))
 }
 
 /// Loads the configuration, and chooses the device.
-pub(super) fn load(args: &RunArgs) -> Result<Resolved, Status> {
+pub(super) fn load(args: &RunArgs) -> Result<Resolved, Exit> {
     let folder = || {
         if !is_awaited(args) {
             return None;
@@ -84,7 +84,7 @@ fn check_stays_on_gpus(resolved: &Resolved) -> anyhow::Result<()> {
 }
 
 /// Refuses a configuration that cannot run, and a malformed token.
-pub(super) fn check(args: &RunArgs, resolved: &Resolved) -> Result<(), Status> {
+pub(super) fn check(args: &RunArgs, resolved: &Resolved) -> Result<(), Exit> {
     let config = &resolved.config;
     preflight::check(resolved).map_err(usage_error)?;
     preflight::check_group(config, args.standalone).map_err(usage_error)?;
@@ -98,7 +98,7 @@ pub(super) fn check(args: &RunArgs, resolved: &Resolved) -> Result<(), Status> {
 }
 
 /// Prepares the data, and points the configuration at the result.
-pub(super) fn prepare_data(args: &RunArgs, resolved: &mut Resolved) -> Result<(), Status> {
+pub(super) fn prepare_data(args: &RunArgs, resolved: &mut Resolved) -> Result<(), Exit> {
     let folder = resolved.config.checkpoint_folder();
     let prepare = || {
         if let Some(applied) = fresh::as_applied(resolved, args.standalone) {
@@ -112,7 +112,7 @@ pub(super) fn prepare_data(args: &RunArgs, resolved: &mut Resolved) -> Result<()
 }
 
 /// Refuses `--fresh` before it moves the previous job aside.
-pub(super) fn check_fresh(args: &RunArgs, resolved: &Resolved) -> Result<(), Status> {
+pub(super) fn check_fresh(args: &RunArgs, resolved: &Resolved) -> Result<(), Exit> {
     if !args.fresh {
         return Ok(());
     }
@@ -133,7 +133,7 @@ fn is_awaited(args: &RunArgs) -> bool {
 }
 
 /// The status for an error that the job's other machines may not have.
-fn machine_error(args: &RunArgs, config: &Config, exit: Exit) -> Status {
+fn machine_error(args: &RunArgs, config: &Config, exit: Exit) -> Exit {
     if args.standalone.is_some() { exit.into() } else { unfit::exit(config, exit) }
 }
 

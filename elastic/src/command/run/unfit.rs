@@ -13,7 +13,7 @@ use nix::libc;
 use super::summary;
 use crate::{
     cli::RunArgs,
-    command::{ExitError, Status, fail},
+    command::{ExitError, fail},
     console,
     exit::Exit,
     launch::role,
@@ -21,17 +21,17 @@ use crate::{
 
 /// The exit for a problem with this machine's GPUs, disks or mounts. If the job runs on other
 /// machines, they do not have the problem.
-pub(super) fn exit(config: &Config, otherwise: Exit) -> Status {
+pub(super) fn exit(config: &Config, otherwise: Exit) -> Exit {
     let ends_job = matches!(otherwise, Exit::Usage | Exit::DoNotRequeue);
     if !ends_job || !role().ends_command() || is_running(config) != Some(true) {
         return otherwise.into();
     }
     console::err("elastic: the job is running on other nodes: repair or replace this one");
-    Status::NodeUnfit
+    Exit::NodeUnfit
 }
 
 /// The exit of an agent that did not start.
-pub(super) fn exit_of(config: &Config, error: &AgentError) -> Status {
+pub(super) fn exit_of(config: &Config, error: &AgentError) -> Exit {
     let store = match error {
         AgentError::File { error, .. } => return exit_of_write(config, error),
         AgentError::Group(control_group::Error::Store(error)) => error,
@@ -55,7 +55,7 @@ pub(super) fn exit_of(config: &Config, error: &AgentError) -> Status {
 }
 
 /// A full or failing disk may work at the next start.
-fn exit_of_write(config: &Config, error: &std::io::Error) -> Status {
+fn exit_of_write(config: &Config, error: &std::io::Error) -> Exit {
     match error.raw_os_error() {
         Some(libc::ENOSPC | libc::EDQUOT | libc::EFBIG | libc::EIO) => Exit::Left.into(),
         _ => exit(config, Exit::Usage),

@@ -6,13 +6,13 @@ use std::time::Duration;
 use actors::agent::core::Identity;
 use job::{
     Era, Generation, Incarnation, Step, WorkerId,
-    estimate::{GpuOptions, Run},
+    estimate::{Estimator, GpuOptions},
     health::Health,
     mesh::{Mesh, Parallel},
     model::{Footprint, find},
     peers::{Partners, Policy},
     recompute::Recompute,
-    report::{NodeReport, Position, Progress, Sealed, Usage},
+    report::{Position, Progress, Sealed, Usage},
     spec::Sharding,
     supervised::Supervised,
     unstable::{
@@ -52,7 +52,7 @@ impl Cluster {
     pub(super) fn new(nodes: usize) -> Option<Self> {
         let gpus = gpus_per_node(nodes);
         let ranks = nodes as u32 * gpus;
-        let run = Run {
+        let run = Estimator {
             model: Footprint::of(&find("llama3", "70B").ok()?.outline().ok()?),
             seq_len: 8192,
             local_batch: 1,
@@ -65,9 +65,10 @@ impl Cluster {
             recompute: Recompute::Every(1),
             reshards: true,
             node: gpus,
+            bfloat16_sums: false,
         };
         let gpu = Some(GpuOptions::default());
-        let model = Model { gpu, auto: true, turn: Some(10.0), ..Model::new(run.into()) };
+        let model = Model { gpu, auto: true, turn: Some(10.0), ..Model::new(run) };
         let machine = Machine::new(gpus, /* GPU */ Some(78 << 30), /* host */ 250 << 30);
         let costs = Costs::new(model, machine, Parallel::default(), Some(TURNS * ranks));
         let speeds = costs.assumed_speeds();
@@ -105,22 +106,12 @@ impl Cluster {
 
     /// The heartbeat that an agent builds from the [`Self::messages`] of its workers.
     pub(super) fn heartbeat(&self, node: usize, me: &Identity) -> Heartbeat {
-        let report = NodeReport {
-            node: me.node.clone(),
-            store: me.store,
-            boot: me.boot,
+        let mut heartbeat = Heartbeat {
             incarnation: Some(Incarnation(node as u64 + 1)),
-            address: me.address,
             slots: me.slots,
-            pid: 1,
-            leaving: false,
-            stop_job: false,
             recorded: STEP,
-            shared: None,
-            dead_peers: Vec::new(),
-            workers: Vec::new(),
+            ..Heartbeat::new(me.node.clone(), me.store, me.boot, me.address)
         };
-        let mut heartbeat = Heartbeat::new(0, report);
         let mut meter = Meter::default();
         for (slot, worker) in (0..me.slots).zip((1..).map(WorkerId)) {
             let mut known = Supervised::new(worker, slot, /* pid */ 1);
@@ -134,7 +125,7 @@ impl Cluster {
                 }
                 record_message(&mut known, message);
             }
-            heartbeat.report.workers.push(known.report);
+            heartbeat.workers.push(known.report);
         }
         Heartbeat { measurements: meter.latest, ..heartbeat }
     }

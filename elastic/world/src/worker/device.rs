@@ -511,5 +511,11 @@ impl World {
 }
 
 fn lost_peer(peer: Option<u32>) -> Failure {
-    Failure::Collective { peer, reason: String::new(), operations: Vec::new(), stuck: false }
+    Failure::Collective {
+        peer,
+        blamed: Vec::new(),
+        reason: String::new(),
+        operations: Vec::new(),
+        stuck: false,
+    }
 }

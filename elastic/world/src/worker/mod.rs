@@ -187,7 +187,6 @@ impl World {
                 let reports =
                     self.hardware.as_ref().map(|of| of.reports(self.name(node), self.zone(node)));
                 reports.into_iter().flatten().for_each(|report| self.report(w, report));
-                self.report(w, FromWorker::ChecksLoads);
                 if self.connects_in_background {
                     self.drive(w, Input::ConnectsInBackground);
                 }
@@ -258,7 +257,7 @@ impl World {
         }
         let input = match (input, &self.fatal) {
             // As the device thread asks the trainer.
-            (Input::Done(Err(Failure::Fatal(why))), Some((_, Some(kind), _))) => {
+            (Input::Done(Err(Failure::Fatal(why))), Some((_, kind, _))) => {
                 Input::Failed(*kind, why)
             }
             (input, _) => input,
@@ -293,14 +292,7 @@ impl World {
         if let FromWorker::Validated { step, .. } = report {
             self.validated.insert(step.0);
         }
-        let report = match self.fatal {
-            // A worker of an older release has only the first release's messages.
-            Some((_, None, _)) => job::message::FromWorker::try_from(report).ok().map(Into::into),
-            _ => Some(report),
-        };
-        if let Some(report) = report {
-            self.tell_agent(w, WorkerEvent::Message(report), PIPE);
-        }
+        self.tell_agent(w, WorkerEvent::Message(report), PIPE);
     }
 
     fn tell_agent(&mut self, w: usize, event: WorkerEvent, after: Micros) {

@@ -1,6 +1,6 @@
 use super::*;
 use crate::{
-    estimate::{GpuOptions, Run},
+    estimate::{Estimator, GpuOptions},
     model::{Footprint, find},
     recompute::Recompute,
     shares::Shares,
@@ -10,7 +10,7 @@ use crate::{
 pub(super) fn on_gpus(name: &str, flavor: &str) -> Model {
     let outline = find(name, flavor).unwrap().outline().unwrap();
     let (schedule, deal) = Default::default();
-    let run = Run {
+    let run = Estimator {
         model: Footprint::of(&outline),
         seq_len: 2048,
         local_batch: 1,
@@ -23,13 +23,9 @@ pub(super) fn on_gpus(name: &str, flavor: &str) -> Model {
         recompute: Recompute::Every(1),
         reshards: true,
         node: 1,
+        bfloat16_sums: false,
     };
-    Model {
-        gpu: Some(GpuOptions::default()),
-        auto: true,
-        turn: Some(1.0),
-        ..Model::new(run.into())
-    }
+    Model { gpu: Some(GpuOptions::default()), auto: true, turn: Some(1.0), ..Model::new(run) }
 }
 
 /// Llama 8B, whose weights are gathered for every pass.

@@ -12,7 +12,7 @@ use crate::{
     recompute::{Keeps, Recompute},
 };
 
-/// The inputs of all estimates. The field order is part of the serialized format.
+/// The inputs of all estimates.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Estimator {
     /// The model.

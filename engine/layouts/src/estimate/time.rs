@@ -78,57 +78,21 @@ impl Rates {
     };
 }
 
-/// What the time of a step depends on besides its [`Run`](super::Run).
-#[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
-pub struct Workload {
-    /// The whole model. With LoRA, the [`Run`](super::Run) has only the adapters.
+/// The inputs of the kernel times besides the [`Estimator`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Kernels {
+    /// The whole model. With LoRA, the [`Estimator`] has only the adapters.
     pub model: Footprint,
-    /// The bytes that a rank sends, including those for experts and frozen weights.
-    pub traffic: Traffic,
-    /// The reduction and CPU offload.
-    pub options: GpuOptions,
     /// Parameters of the experts that a token does not pass.
     pub inactive: f64,
     /// The share of the matmuls that is in float8.
     pub float8: f64,
     /// Whether the model's weights get no gradients.
     pub frozen: bool,
-    /// How many other ranks' shards each rank updates on the host.
-    pub peer_copies: u32,
-    /// The [`Run::round_size`](super::Run::round_size) of the traffic.
-    pub round_size: u32,
-}
-
-impl Workload {
-    /// Full training of a dense model, without float8 or peer copies.
-    #[must_use]
-    pub fn new(model: Footprint, traffic: Traffic, options: GpuOptions) -> Self {
-        Self {
-            model,
-            traffic,
-            options,
-            inactive: 0.0,
-            float8: 0.0,
-            frozen: false,
-            peer_copies: 0,
-            round_size: 1,
-        }
-    }
-}
-
-/// The inputs of the kernel times besides the [`Estimator`]. See [`Workload`] for the fields.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "only reachable through `job::unstable`")]
-pub struct Kernels {
-    pub model: Footprint,
-    pub inactive: f64,
-    pub float8: f64,
-    pub frozen: bool,
     /// Attention need not be deterministic.
     pub fast: bool,
-    /// The blocks' frozen weights are dequantized for every pass. The serialized format must not
-    /// change, so this reaches the leader only through the estimated time of a micro-batch.
+    /// The blocks' frozen weights are dequantized for every pass. This reaches the
+    /// leader only through the estimated time of a micro-batch.
     #[serde(skip)]
     pub quantized: bool,
     /// `None` for whole sequences. Only `elastic plan` sets it.
@@ -145,21 +109,6 @@ pub struct Fill {
     pub context: f64,
     /// The share of tokens with a label. Without tensor parallelism, the head computes only those.
     pub labelled: f64,
-}
-
-impl From<&Workload> for Kernels {
-    fn from(work: &Workload) -> Self {
-        let Workload { inactive, float8, frozen, options, .. } = *work;
-        Self {
-            model: work.model.clone(),
-            inactive,
-            float8,
-            frozen,
-            fast: options.fast_reduction,
-            quantized: false,
-            fill: None,
-        }
-    }
 }
 
 /// A step, before the speeds of its devices and links are known.

@@ -4,8 +4,8 @@
 //! an architecture declares its parameters, unit by unit: an [`Outline`]. A [`Footprint`] is
 //! what a mesh has to know of a model, whoever wrote it. A [`Family`] describes a built-in one.
 
-mod compat;
 mod deepseek_v3;
+mod dimension;
 pub(crate) mod extensions;
 mod family;
 mod features;
@@ -34,7 +34,7 @@ pub(crate) mod variant;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::{
-    compat::Dimension,
+    dimension::Dimension,
     extensions::{LongRope, Scales},
     variant::Variant,
 };

@@ -4,8 +4,7 @@
 use std::{sync::Arc, time::Instant};
 
 use layouts::{
-    cost::Estimator,
-    estimate::{GpuOptions, Run},
+    estimate::{Estimator, GpuOptions},
     mesh::Mesh,
     peers::Host,
     scatter::Route,
@@ -71,7 +70,7 @@ impl Engine {
     pub fn group_micro_batches(
         &mut self,
         comm: &mut dyn Communicator,
-        run: Run,
+        run: Estimator,
         (limit, spare): (u32, u64),
         deadline: Instant,
     ) -> Result<(), Error> {
@@ -90,7 +89,7 @@ impl Engine {
         let run = Estimator {
             micro_batches: self.config.micro_batches(),
             bfloat16_sums: self.options.bfloat16_sums,
-            ..run.into()
+            ..run
         };
         parallel.set_limit(RoundLimit { run, gpu, most });
         Ok(())

@@ -127,14 +127,6 @@ async fn another_version_reads_well() {
     assert!(error.contains("install the same release of elastic on every node"), "{error}");
 }
 
-/// Raising `PROTOCOL` needs a new entry in that function.
-#[test]
-fn the_previous_release_is_named() {
-    use crate::control::hello::{PROTOCOL, other_version, release_of_refusal};
-    assert!(release_of_refusal(&other_version(PROTOCOL - 1, PROTOCOL)).is_some());
-    assert_eq!(release_of_refusal(&other_version(PROTOCOL, PROTOCOL - 1)), None);
-}
-
 /// Whoever answers without knowing the secret sees one proof, good on this channel
 /// only, and cannot make a newcomer believe its answer.
 #[tokio::test]

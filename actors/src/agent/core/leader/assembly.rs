@@ -100,7 +100,7 @@ impl Leadership {
     fn on_failed_assembly(&mut self, cx: &mut Context, step: Step, why: String) -> Option<Command> {
         if step == cx.job.spec.total_steps {
             let why = format!("the last checkpoint, of step {step}, was not completed: {why}");
-            let kind = Some(FailureKind::Other);
+            let kind = FailureKind::Other;
             return Some(Command::Fail { why, final_: false, at: cx.at.clock, kind });
         }
         cx.on_save_error(step, format!("checkpoint of step {step} was not completed: {why}"));

@@ -7,9 +7,7 @@ use job::{
     Era, Generation,
     report::WorkerReport,
     supervised::{Lost, Supervised},
-    unstable::{
-        Assignment, FromWorker, JobState, ToWorker, era::empty_plan, supervised::record_message,
-    },
+    unstable::{FromWorker, JobState, ToWorker, era::empty_plan, supervised::record_message},
 };
 
 use super::{Context, Worker, Workers};
@@ -65,7 +63,7 @@ impl Workers {
             } else if let Some((address, digests)) = address.zip(digests) {
                 worker.rejoining = Some(FromWorker::Ready { address, digests });
                 let plan = empty_plan(cx.job.era, cx.at.clock);
-                cx.tell(*id, ToWorker::Plan(Assignment::new(plan, None)));
+                cx.tell(*id, ToWorker::Plan { plan: Box::new(plan), rank: None });
             }
         }
     }
@@ -89,14 +87,12 @@ impl Worker {
             | FromWorker::Crashed(_)
             | FromWorker::LossRise(_)
             | FromWorker::Profile(_)
-            | FromWorker::FirstProfile(_)
             | FromWorker::LinkRate(_)
             | FromWorker::ScriptMemory(_)
             | FromWorker::SlowLink(_)
             | FromWorker::SaveInterrupted(..)
             | FromWorker::Upload(_)
             | FromWorker::Unwritten(_)
-            | FromWorker::ChecksLoads
             | FromWorker::ReadStall(_)
             | FromWorker::KernelsChecked(_)
             | FromWorker::NcclConnected(_)
@@ -119,8 +115,6 @@ impl Worker {
             | FromWorker::TokensSeen(..)
             | FromWorker::RecoverySave(..)
             | FromWorker::AskOutlook
-            | FromWorker::HandsOver
-            | FromWorker::ProbesLinks
             | FromWorker::ConnectedInBackground(_)
             | FromWorker::SpikeSkipped(_)
             | FromWorker::FinalChecksums(_)

@@ -71,9 +71,6 @@ impl Workers {
             FromWorker::TokensSeen(step, tokens) => cx.time.on_tokens_seen(step, tokens),
             FromWorker::RecoverySave(generation, step) => self.on_recovery_save(generation, step),
             FromWorker::AskOutlook => worker.tell_outlook(cx),
-            FromWorker::HandsOver => worker.hands_over = true,
-            FromWorker::ProbesLinks => worker.probes_links = true,
-            FromWorker::ChecksLoads => worker.checks_loads = true,
             FromWorker::ReadStall(time) => worker.read_stall = time,
             FromWorker::Upload(upload) => {
                 worker.upload = Some(ShardWrite::new(upload, worker.upload.take(), cx.now()))
@@ -92,10 +89,6 @@ impl Workers {
             FromWorker::Diagnosed(ref diagnosis) => diagnosis.clone().update(&mut self.diagnosis),
             FromWorker::Profile(ref profile) => {
                 self.meter.on_profile(worker.supervised.report.slot, (**profile).clone())
-            }
-            FromWorker::FirstProfile(ref profile) => {
-                let profile = profile.clone().upgrade(cx.me.node.clone());
-                self.meter.on_profile(worker.supervised.report.slot, profile)
             }
             FromWorker::ScriptMemory(memory) => self.meter.on_script_memory(memory),
             FromWorker::OutOfMemory(shortage, ref why) => {

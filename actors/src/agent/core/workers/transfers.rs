@@ -72,10 +72,6 @@ impl Workers {
         }
     }
 
-    pub(in crate::agent::core) fn check_loads(&self) -> bool {
-        self.running.values().all(|worker| worker.checks_loads || !worker.may_hold_state())
-    }
-
     /// The longest time for which a running load has moved no bytes.
     pub(in crate::agent::core) fn read_stall(&self) -> Duration {
         let loading = self.running.values().filter(|worker| {

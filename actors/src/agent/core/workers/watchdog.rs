@@ -120,11 +120,6 @@ impl Watchdog {
         }
     }
 
-    /// A worker program of an earlier release sends no samples.
-    pub(super) fn has_samples(&self) -> bool {
-        self.activity.is_some()
-    }
-
     pub(super) fn stuck_for(&self) -> Option<Duration> {
         (self.activity.as_ref()?.phase != Phase::Idle).then_some(self.without_progress)
     }

@@ -9,9 +9,14 @@ use job::{NodeId, Step, mesh::Parallel, spec::Sharding, timeouts::Timeouts};
 
 use super::*;
 use crate::agent::ending::Outcome;
-use crate::{
-    agent::{joining::home::is_in_use, options::Proposal},
-    compat::agent::run,
+use crate::agent::{
+    driver::serve::serve,
+    folder::restart::Previous,
+    joining::{
+        home::is_in_use,
+        policy::{Policy, Revision},
+    },
+    options::Proposal,
 };
 
 /// A test double of the worker program. The first process stays, and the others exit after it
@@ -26,6 +31,27 @@ fn panic_at_third_worker(config: &str, _: &str) -> String {
     static CALLS: AtomicU32 = AtomicU32::new(0);
     assert_ne!(CALLS.fetch_add(1, Ordering::Relaxed), 2, "injected");
     config.into()
+}
+
+/// The policy of a node whose folder has no job.
+struct NewJob;
+
+impl Policy for NewJob {
+    fn dataset(&self, _: &str) -> Option<String> {
+        None
+    }
+
+    fn differs(&self, _: &Previous) -> bool {
+        false
+    }
+
+    fn revise(&self, _: &Previous) -> Result<Revision, String> {
+        Err("the folder has a job".into())
+    }
+
+    fn retries(&self, _: &JobState) -> bool {
+        false
+    }
 }
 
 fn options(folder: &Path) -> Options {
@@ -77,7 +103,7 @@ async fn live_3_a_panic_in_the_agent_fences_the_node_and_kills_its_workers() {
     let folder = tempfile::tempdir().unwrap();
     let test = async {
         let ((_wish, wishes), (notices, _lines)) = (mpsc::channel(1), mpsc::channel(1));
-        let ended = run(options(folder.path()), wishes, notices).await.unwrap();
+        let ended = serve(options(folder.path()), &NewJob, wishes, notices, None).await.unwrap();
         assert_eq!(ended.outcome, Outcome::Fenced("its agent panicked".into()));
         let pid = fs::read_to_string(folder.path().join("worker.pid")).unwrap();
         while Path::new("/proc").join(pid.trim()).exists() {

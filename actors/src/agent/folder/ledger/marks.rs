@@ -123,7 +123,12 @@ mod tests {
         let resumes_from = || restart::find(&folder, None).unwrap().unwrap().job.checkpoint;
         assert_eq!(resumes_from(), Some(Step(5)));
         let why = Divergence { first: Step(8), last: Step(9) }.to_string();
-        job.execute(Command::Fail { why, final_: true, at: Timestamp(1), kind: None });
+        job.execute(Command::Fail {
+            why,
+            final_: true,
+            at: Timestamp(1),
+            kind: Default::default(),
+        });
         restart::record_end(&folder, &job, 1);
         assert_eq!(resumes_from(), Some(Step(2)));
     }

@@ -21,7 +21,7 @@ use engine::{Config, Device, Engine, PendingSnapshot};
 use gpu_tests::protocol::{Options, Reply, Request, mesh};
 use job::{
     Era, Generation, JobId, NodeId, Token,
-    estimate::Run,
+    estimate::Estimator,
     model::{Extensions, Footprint},
     peers::Host,
     shares::Shares,
@@ -219,7 +219,7 @@ fn arrange(
     engine.connect_groups(comm, deadline())?;
     // Memory is unlimited, so any model's cost will do.
     let config = engine.config();
-    let run = Run {
+    let run = Estimator {
         model: Footprint::of(&engine::model::Shape::default().outline()?),
         seq_len: 1,
         local_batch: 1,
@@ -232,6 +232,7 @@ fn arrange(
         recompute: config.training.activation_checkpoint,
         reshards: true,
         node: on_node as u32,
+        bfloat16_sums: false,
     };
     Ok(engine.group_micro_batches(comm, run, (most, u64::MAX), deadline())?)
 }

@@ -91,7 +91,12 @@ fn one_small_node_does_not_multiply_the_nodes_that_a_job_wants() {
 fn a_failure_ends_the_job_only_if_it_was_being_stopped_or_drained() {
     let at = Timestamp(MINUTE);
     let wanted_after_failure = |mut state: JobState| {
-        state.execute(Command::Fail { why: "error".into(), final_: false, at, kind: None });
+        state.execute(Command::Fail {
+            why: "error".into(),
+            final_: false,
+            at,
+            kind: Default::default(),
+        });
         Overview::of(&state).capacity.wanted
     };
     let mut drained = three_nodes(4).state;

@@ -13,7 +13,7 @@ impl World {
         self.absences.declared.insert(node.clone());
         let cause = "lost".into();
         let at = self.view.clock;
-        self.state.execute(Command::Evict { node, incarnation, cause, at, kind: Some(kind) });
+        self.state.execute(Command::Evict { node, incarnation, cause, at, kind });
         self.follow();
         self.seal_members(|_| Position::Open(Step(10)));
         self.follow();
@@ -69,11 +69,11 @@ fn a_silent_node_that_returns_was_not_preempted() {
     let mut world = four_nodes(1);
     let heard = world.view.heard[&id(4)].clone();
     world.lose_before_step(4, FailureKind::Silent);
-    assert_eq!(world.state.incidents.totals.churn.failures, 1);
+    assert_eq!(world.state.incidents.churn.failures, 1);
     world.view.heard.insert(id(4), heard);
     world.pass(1);
     world.follow();
-    assert_eq!(world.state.incidents.totals.churn.failures, 0);
+    assert_eq!(world.state.incidents.churn.failures, 0);
 }
 
 #[test]

@@ -38,7 +38,7 @@ fn steps_that_are_trained_again_forgive_no_failure() {
         let plan = state.plan.clone().expect("it trained");
         let generation = plan.generation.next();
         let (reached, failure) = (Step(reached), true);
-        state.execute(Command::Plan(Plan { generation, reached, failure, ..plan }.into()));
+        state.execute(Command::Plan(Plan { generation, reached, failure, ..plan }));
         state.failures_in_a_row
     };
     let resume = |state: &mut JobState, restore: u64| {
@@ -144,7 +144,9 @@ fn permanent_checkpoints_are_neither_retired_nor_counted() {
     world.view.verified.insert(Step(11), Ok(()));
     check(&mut world, &["retire 2", "retire 6"]);
     assert_eq!(
-        Vec::from_iter(world.state.to_released().permanent_checkpoints()),
+        Vec::from_iter(
+            world.state.permanent(JobSettings::parse(&world.state.spec.config).permanent_interval)
+        ),
         [Step(4), Step(9)]
     );
 }
@@ -276,18 +278,6 @@ fn div_1_a_failure_that_only_quotes_a_divergence_is_none() {
     let phase = &world.state.phase;
     assert!(matches!(phase, Phase::Failed { why, .. } if why.contains(&quote)), "{phase:?}");
     assert_eq!(world.state.failure(), Some(crate::failure::FailureKind::Other));
-}
-
-#[test]
-fn div_1_a_host_without_failure_kinds_still_fails_a_diverged_job() {
-    let mut world = World::training(2, |_| {});
-    let why = crate::divergence::Divergence { first: Step(3), last: Step(9) }.to_string();
-    world.worker(2).state = WorkerState::Fatal(why.clone());
-    let decision = decide(&world.state.to_released(), &world.view, &LIMITS, [7; 32]);
-    assert_eq!(
-        decision.commands,
-        [crate::command::Command::Fail { why, final_: true, at: world.view.clock }]
-    );
 }
 
 #[test]

@@ -337,7 +337,7 @@ impl Fleet {
                     incarnation,
                     cause: String::new(),
                     at: self.world.view.clock,
-                    kind: Some(FailureKind::BrokenLinks),
+                    kind: FailureKind::BrokenLinks,
                 });
             }
             Trouble::Unstable => {

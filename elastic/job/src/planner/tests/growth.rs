@@ -66,7 +66,7 @@ fn data_2_the_first_degree_freezes_the_global_batch() {
     let plan = world.state.plan.clone().expect("a plan");
     let other = |total| {
         let shares = Some(crate::shares::Shares::even(total, 2));
-        Command::Plan(Plan { generation: plan.generation.next(), shares, ..plan.clone() }.into())
+        Command::Plan(Plan { generation: plan.generation.next(), shares, ..plan.clone() })
     };
     assert!(world.state.clone().execute(other(3)).is_none());
     assert!(world.state.clone().execute(other(2)).is_some());

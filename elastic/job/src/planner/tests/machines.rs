@@ -12,7 +12,13 @@ impl World {
         let (node, at, cause) = (id(3), self.view.clock, "it is gone".into());
         let (incarnation, boot) =
             (self.state.nodes[&node].incarnation, self.state.nodes[&node].boot);
-        self.state.execute(Command::Evict { node, incarnation, cause, at, kind: None });
+        self.state.execute(Command::Evict {
+            node,
+            incarnation,
+            cause,
+            at,
+            kind: Default::default(),
+        });
         self.state = JobState::from_snapshot(&self.state.to_snapshot()).unwrap();
         self.failures.clear();
         self.join(3);
@@ -21,7 +27,7 @@ impl World {
         let machine = machine.map(MachineId);
         self.machines = machine.map(|it| (id(3), it)).into_iter().collect();
         let (report, at) = (self.report(3).clone(), Moment { now: self.view.now, clock: at });
-        let heartbeat = Heartbeat { machine, ..Heartbeat::new(0, report) };
+        let heartbeat = Heartbeat { machine, ..report };
         let arrival = Arrival { at, is_own: false, limits: LIMITS, lease_grace: LIMITS.seal };
         let mut leader = Leader::new(id(1), JobSettings::DEFAULT, at);
         let receipt = leader.hear(&self.state, heartbeat, arrival);

@@ -10,19 +10,17 @@ use super::*;
 use crate::{
     Incarnation, NodeId, StoreId, WorkerId,
     plan::{Purpose, Restore, Shard, Stop, Timestamp, WorkerRef},
-    report::{
-        FinalReport, NodeReport, Position, Progress, ResumeTiming, Sealed, WorkerReport,
-        WorkerState,
-    },
+    report::{FinalReport, Position, Progress, ResumeTiming, Sealed, WorkerReport, WorkerState},
     spec::{JobSpec, Sharding},
     state::Phase,
     trust::Trust,
-    unstable::NewPlan,
 };
 use crate::{
     failure::FailureKind,
     health::{Health, NodeHealth},
-    unstable::{Decision, hosts::HostChange},
+    leader::Moment,
+    planner::view::Heard,
+    unstable::{Heartbeat, JobSettings, PlanCause, hosts::HostChange},
 };
 
 mod absence;
@@ -88,20 +86,10 @@ impl World {
         let now = Duration::from_secs(100);
         let state = JobState::found(spec, Era(1), micros(now));
         let view = View {
-            me: id(1),
-            heard: BTreeMap::new(),
             leader_since: Duration::ZERO,
-            planned_since: now,
-            quiet_since: now,
             evicted_at: Duration::ZERO,
-            accused_since: None,
-            trust: BTreeMap::new(),
-            last_step: micros(now),
-            verified: BTreeMap::new(),
             voters: Some(BTreeSet::new()),
-            late: false,
-            now,
-            clock: micros(now),
+            ..View::new(id(1), JobSettings::DEFAULT, Moment { now, clock: micros(now) })
         };
         let (health, training_on, failures, absences, measurements) = Default::default();
         Self {
@@ -156,7 +144,7 @@ impl World {
 
     /// A process start of a node's agent beats, its worker is starting.
     pub(super) fn start(&mut self, number: u64) {
-        let before = self.view.heard.get(&id(number)).map_or(0, |heard| heard.report.boot);
+        let before = self.view.heard.get(&id(number)).map_or(0, |heard| heard.heartbeat.boot);
         let boot = if before == 0 { number } else { before + 100 };
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 4000 + number as u16));
         let worker = WorkerReport {
@@ -175,27 +163,14 @@ impl World {
             unloadable: None,
             finished: None,
         };
-        let report = NodeReport {
-            node: id(number),
-            store: StoreId(uuid::Uuid::from_u128(u128::from(number))),
-            boot,
-            incarnation: None,
-            address,
-            slots: 1,
-            pid: 1,
-            leaving: false,
-            stop_job: false,
-            recorded: Step(0),
-            shared: None,
-            dead_peers: Vec::new(),
-            workers: vec![worker],
-        };
-        let at = self.view.now;
-        self.view.heard.insert(id(number), Heard { report, at });
+        let store = StoreId(uuid::Uuid::from_u128(u128::from(number)));
+        let heartbeat =
+            Heartbeat { workers: vec![worker], ..Heartbeat::new(id(number), store, boot, address) };
+        self.view.heard.insert(id(number), Heard::new(heartbeat, self.view.now));
     }
 
-    pub(super) fn report(&mut self, number: u64) -> &mut NodeReport {
-        &mut self.view.heard.get_mut(&id(number)).expect("it was heard").report
+    pub(super) fn report(&mut self, number: u64) -> &mut Heartbeat {
+        &mut self.view.heard.get_mut(&id(number)).expect("it was heard").heartbeat
     }
 
     pub(super) fn worker(&mut self, number: u64) -> &mut WorkerReport {
@@ -286,9 +261,11 @@ impl World {
         self.observe(|view| next_decision(&self.state, view, &LIMITS, [7; 32]))
     }
 
-    pub(super) fn observe<T>(&self, look: impl FnOnce(&live::View) -> T) -> T {
-        let mut view = self.view.to_live(&self.state);
+    pub(super) fn observe<T>(&self, look: impl FnOnce(&View) -> T) -> T {
+        let mut view = self.view.clone();
+        view.settings = JobSettings::parse(&self.state.spec.config);
         for (name, heard) in &mut view.heard {
+            (heard.first_heard, heard.arrived) = (heard.at, heard.at);
             let heartbeat = &mut heard.heartbeat;
             heartbeat.health = self.health.get(name).cloned().unwrap_or_default();
             heartbeat.failures = self.failures.get(name).cloned().unwrap_or_default();
@@ -325,8 +302,8 @@ impl World {
             self.view.accused_since = None;
         }
         for (name, heard) in &mut self.view.heard {
-            let known = self.state.nodes.get(name).filter(|node| node.boot == heard.report.boot);
-            heard.report.incarnation = known.map(|node| node.incarnation);
+            let known = self.state.nodes.get(name).filter(|node| node.boot == heard.heartbeat.boot);
+            heard.heartbeat.incarnation = known.map(|node| node.incarnation);
         }
         decision
     }
@@ -369,11 +346,11 @@ fn lines(decision: &Decision) -> Vec<String> {
 
 /// What a plan comes with, one line each.
 fn details(command: &Command) -> Vec<String> {
-    let Command::Plan(new) = command else { return Vec::new() };
-    let layout = new.shards.map(|shards| format!("shard over {shards}"));
-    let excuse = new.is_excused.then(|| "excuse".to_owned());
+    let Command::Plan(plan) = command else { return Vec::new() };
+    let layout = plan.shards.map(|shards| format!("shard over {shards}"));
+    let excuse = plan.is_excused.then(|| "excuse".to_owned());
     // The reason of a plan already names a lost machine.
-    let cause = new.cause.filter(|cause| *cause != live::PlanCause::LostMachine);
+    let cause = plan.cause.filter(|cause| *cause != PlanCause::LostMachine);
     let cause = cause.map(|cause| format!("{cause:?}"));
     [layout, excuse, cause].into_iter().flatten().collect()
 }
@@ -395,7 +372,7 @@ fn line(command: &Command) -> String {
             if reforming.automatic { "on" } else { "off" },
             reforming.why.split(':').next().unwrap_or_default()
         ),
-        Command::Plan(NewPlan { plan, .. }) => {
+        Command::Plan(plan) => {
             let nodes: Vec<&str> = plan.members.iter().map(|m| m.worker.node.as_str()).collect();
             let stop = match plan.stop {
                 Stop::Now => "now",

@@ -19,8 +19,13 @@ fn gen_1_commands_of_a_deposed_leader_change_nothing() {
     };
     let incarnation = world.state.nodes[&id(3)].incarnation;
     let (node, at) = (id(3), world.view.clock);
-    let evict =
-        Command::Evict { node: node.clone(), incarnation, cause: "late".into(), at, kind: None };
+    let evict = Command::Evict {
+        node: node.clone(),
+        incarnation,
+        cause: "late".into(),
+        at,
+        kind: Default::default(),
+    };
     let leave = Command::Leave { node, incarnation, at };
     world.start(3);
     world.follow();
@@ -42,10 +47,10 @@ fn gen_1_commands_of_a_deposed_leader_change_nothing() {
         ..seal.clone()
     };
     let stale = [
-        Command::Plan(plan.into()),
-        Command::Plan(skipped.into()),
-        Command::Plan(gone.into()),
-        Command::Plan(era.into()),
+        Command::Plan(plan),
+        Command::Plan(skipped),
+        Command::Plan(gone),
+        Command::Plan(era),
         Command::Seal(seal),
         Command::Seal(unknown),
         resume,

@@ -72,7 +72,12 @@ fn blame_1_errors_outlast_a_restart_unless_they_have_failed_the_job() {
     assert_eq!(restarted(&world.state).most_failing_node(), Some((&id(2), 1)));
 
     let at = world.view.clock;
-    world.state.execute(Command::Fail { why: String::new(), final_: true, at, kind: None });
+    world.state.execute(Command::Fail {
+        why: String::new(),
+        final_: true,
+        at,
+        kind: Default::default(),
+    });
     assert_eq!(restarted(&world.state).most_failing_node(), None);
 }
 

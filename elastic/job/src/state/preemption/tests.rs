@@ -7,7 +7,7 @@ use crate::{
     report::ResumeTiming,
     shares::Shares,
     spec::JobSpec,
-    unstable::{Command, NewPlan},
+    unstable::Command,
 };
 
 const AT: Timestamp = Timestamp(0);
@@ -47,7 +47,13 @@ fn command(job: &JobState, event: &str) -> Command {
         "leave" => Command::Leave { node: node(), incarnation: incarnation(), at },
         "evict" => {
             let cause = String::new();
-            Command::Evict { node: node(), incarnation: incarnation(), cause, at, kind: None }
+            Command::Evict {
+                node: node(),
+                incarnation: incarnation(),
+                cause,
+                at,
+                kind: Default::default(),
+            }
         }
         "plan" => Command::Plan(plan(job, &nodes)),
         "seal" => {
@@ -62,28 +68,20 @@ fn command(job: &JobState, event: &str) -> Command {
     }
 }
 
-fn plan(job: &JobState, nodes: &[NodeId]) -> NewPlan {
+fn plan(job: &JobState, nodes: &[NodeId]) -> Plan {
     let member = |node: &NodeId| {
         let incarnation = job.nodes[node].incarnation;
         let worker = WorkerRef { node: node.clone(), incarnation, worker: WorkerId(1) };
         Member { worker, slot: 0, pid: 1, address: ([127, 0, 0, 1], 2).into() }
     };
-    let plan = Plan {
-        era: job.era,
+    Plan {
         generation: job.generation().next(),
         members: nodes.iter().map(member).collect(),
         shares: (!nodes.is_empty()).then(|| Shares::even(2, nodes.len() as u32)),
-        key: [0; 32],
-        stop: Stop::Now,
-        purpose: Purpose::Train,
-        reason: String::new(),
         failure: false,
         reached: Step(1),
-        last_step: AT,
-        noticed: AT,
-        at: AT,
-    };
-    NewPlan { plan, shards: None, cause: None, is_excused: false }
+        ..crate::era::empty_plan(job.era, AT)
+    }
 }
 
 #[test]

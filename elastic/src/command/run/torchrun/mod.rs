@@ -26,7 +26,7 @@ use actors::{
         Outcome, Proposal, Wish,
         restart::{Policy, Previous, Revision},
     },
-    unstable::{EntryPolicy, Notice, UNKNOWN_DEADLINE},
+    unstable::{Notice, UNKNOWN_DEADLINE},
 };
 use anyhow::{Context, Result};
 use job::unstable::Event;
@@ -166,7 +166,7 @@ async fn serve(
     let save_command = None; // There is no `checkpoint.command` to run.
     tokio::select! {
         ending = actors::unstable::serve(options, &policy, wishes, notices, save_command) => {
-            Ok(match ending?.ended.outcome {
+            Ok(match ending?.outcome {
                 // Nobody asked for this stop, so the node should be replaced.
                 Outcome::Stopped if preempted.get().is_some() => Outcome::Left,
                 outcome => outcome,
@@ -217,13 +217,11 @@ fn notice_line(notice: Notice, last_call: Duration, min_growth: u32) -> Option<S
 /// Like torchrun, the same command runs the script again, so a finished job always `differs`.
 struct RunAgain(Proposal);
 
-impl EntryPolicy for RunAgain {
+impl Policy for RunAgain {
     fn mismatch(&self, difference: String) -> String {
         difference
     }
-}
 
-impl Policy for RunAgain {
     fn dataset(&self, _: &str) -> Option<String> {
         None
     }
@@ -238,7 +236,7 @@ impl Policy for RunAgain {
         Ok(Revision { proposal: self.0.clone(), changes: Vec::new() })
     }
 
-    fn retries(&self, _: &job::state::JobState) -> bool {
+    fn retries(&self, _: &job::unstable::JobState) -> bool {
         false
     }
 }

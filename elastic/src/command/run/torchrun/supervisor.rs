@@ -107,7 +107,10 @@ pub(crate) fn supervise() -> Option<ExitCode> {
 struct SupervisorFactory(Launch);
 
 impl Factory for SupervisorFactory {
-    fn build(self, start: &Start) -> Result<(Box<dyn Trainer>, Settings), String> {
+    fn build(
+        self,
+        start: &Start,
+    ) -> Result<(Box<dyn Trainer>, Settings), actors::worker::BuildError> {
         let config: Config =
             serde_json::from_str(&start.config).map_err(|error| error.to_string())?;
         let digests = Digests { dataset: [0; 32], arithmetic: [0; 32] };
@@ -267,7 +270,7 @@ impl Supervisor {
 }
 
 impl Trainer for Supervisor {
-    fn failure_kind(&mut self, _: &str) -> FailureKind {
+    fn failure_kind(&mut self) -> FailureKind {
         std::mem::take(&mut self.failure)
     }
 

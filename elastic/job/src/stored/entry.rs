@@ -7,12 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::{
+    log::{Annotated, Stored, add_detail, details},
+    plan::StoredPlan,
+    sentences::removal_kind,
+};
 use crate::{
     Incarnation, NodeId,
-    compat::log::{Annotated, Stored, join_plan, split_plan},
     failure::FailureKind,
     plan::{Member, Plan, Timestamp},
-    unstable::{Command, Event, JobState, NewPlan},
+    unstable::{Command, Event, JobState},
 };
 
 /// What the job's state takes from the log.
@@ -23,7 +27,7 @@ pub struct Entry(Vec<Packed>);
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Packed {
     Command(Stored),
-    /// For one reason, at one time.
+    /// Only read: entries now name the kind.
     Evict {
         gone: Vec<Incarnation>,
         cause: String,
@@ -31,6 +35,7 @@ enum Packed {
     },
     Plan(Next),
     Ext(Annotated),
+    /// For one reason, at one time.
     EvictWithKind {
         gone: Vec<Incarnation>,
         kind: FailureKind,
@@ -43,7 +48,7 @@ enum Packed {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Next {
     /// Without its members.
-    plan: Plan,
+    plan: StoredPlan,
     /// Members of the plan before that are left.
     left: u32,
     /// Which of them go too.
@@ -71,20 +76,14 @@ impl JobState {
                         gone.push(incarnation);
                         continue;
                     }
-                    let gone = vec![incarnation];
-                    match kind {
-                        Some(kind) => Packed::EvictWithKind { gone, kind, cause, at },
-                        None => Packed::Evict { gone, cause, at },
-                    }
+                    Packed::EvictWithKind { gone: vec![incarnation], kind, cause, at }
                 }
-                Command::Plan(new) => {
-                    let (plan, details) = split_plan(new);
-                    packed.push(Packed::Plan(Next::new(next.as_ref().unwrap_or(self), plan)));
-                    packed.extend(details.into_iter().map(Packed::Command));
+                Command::Plan(plan) => {
+                    packed.push(Packed::Plan(Next::new(next.as_ref().unwrap_or(self), &plan)));
+                    packed.extend(details(&plan).map(Packed::Command));
                     continue;
                 }
-                Command::Refuse { kind: Some(kind), .. }
-                | Command::Fail { kind: Some(kind), .. } => {
+                Command::Refuse { kind, .. } | Command::Fail { kind, .. } => {
                     Packed::Ext(Annotated::WithKind(kind, command.into()))
                 }
                 Command::CommitCheckpoint { recovery: true, .. } => {
@@ -108,19 +107,21 @@ impl Entry {
             let applied = match item {
                 Packed::Command(command) => command.apply(state, None, false),
                 Packed::Ext(command) => command.apply(state),
-                Packed::Evict { gone, cause, at } => Some(evict(state, &gone, None, &cause, at)),
+                Packed::Evict { gone, cause, at } => {
+                    Some(evict(state, &gone, removal_kind(&cause), &cause, at))
+                }
                 Packed::EvictWithKind { gone, kind, cause, at } => {
-                    Some(evict(state, &gone, Some(kind), &cause, at))
+                    Some(evict(state, &gone, kind, &cause, at))
                 }
                 Packed::Plan(next) => {
                     let plan = next.unpack(state).filter(|plan| state.accepts_plan(plan));
-                    let Some(mut new) = plan.map(NewPlan::from) else { continue };
+                    let Some(mut plan) = plan else { continue };
                     while let Some(Packed::Command(detail)) = items.peek()
-                        && join_plan(&mut new, detail)
+                        && add_detail(&mut plan, detail)
                     {
                         items.next();
                     }
-                    state.execute(Command::Plan(new))
+                    state.execute(Command::Plan(plan))
                 }
             };
             events.extend(applied.into_iter().flatten());
@@ -132,7 +133,7 @@ impl Entry {
 fn evict(
     state: &mut JobState,
     gone: &[Incarnation],
-    kind: Option<FailureKind>,
+    kind: FailureKind,
     cause: &str,
     at: Timestamp,
 ) -> Vec<Event> {
@@ -147,16 +148,15 @@ fn evict(
 /// Who goes for the same reason, among those that go one after the other.
 fn alike<'a>(
     packed: &'a mut [Packed],
-    kind: Option<FailureKind>,
+    kind: FailureKind,
     cause: &str,
     at: Timestamp,
 ) -> Option<&'a mut Vec<Incarnation>> {
     let mut evictions = packed.iter_mut().rev().map_while(|packed| match packed {
-        Packed::Evict { gone, cause, at } => Some((gone, (None, cause.as_str(), *at))),
         Packed::EvictWithKind { gone, kind, cause, at } => {
-            Some((gone, (Some(*kind), cause.as_str(), *at)))
+            Some((gone, (*kind, cause.as_str(), *at)))
         }
-        Packed::Command(_) | Packed::Ext(_) | Packed::Plan(_) => None,
+        Packed::Command(_) | Packed::Evict { .. } | Packed::Ext(_) | Packed::Plan(_) => None,
     });
     evictions.find(|(_, reason)| *reason == (kind, cause, at)).map(|(gone, _)| gone)
 }
@@ -177,7 +177,8 @@ fn left(state: &JobState) -> Vec<&Member> {
 }
 
 impl Next {
-    fn new(state: &JobState, mut plan: Plan) -> Self {
+    fn new(state: &JobState, plan: &Plan) -> Self {
+        let mut plan = StoredPlan::from(plan);
         let (left, members) = (left(state), std::mem::take(&mut plan.members));
         let places: BTreeMap<&Member, u32> = left.iter().copied().zip(0..).collect();
         let (mut stay, mut with) = (BTreeSet::new(), Vec::new());
@@ -210,7 +211,7 @@ impl Next {
                 None => stay.next(),
             })
             .collect::<Option<_>>()?;
-        Some(plan)
+        Some((&plan).into())
     }
 }
 
@@ -251,13 +252,13 @@ mod tests {
     }
 
     fn plan(state: &JobState, nodes: impl IntoIterator<Item = u64>) -> Command {
-        Command::Plan(bare_plan(state, nodes).into())
+        Command::Plan(bare_plan(state, nodes))
     }
 
     fn detailed_plan(state: &JobState) -> Command {
         let plan = bare_plan(state, 1..=4);
         let cause = Some(PlanCause::FasterLayout);
-        Command::Plan(NewPlan { plan, shards: Some(2), cause, is_excused: true })
+        Command::Plan(Plan { shards: Some(2), cause, is_excused: true, ..plan })
     }
 
     fn bare_plan(state: &JobState, nodes: impl IntoIterator<Item = u64>) -> Plan {
@@ -282,6 +283,10 @@ mod tests {
             stop: Stop::Now,
             purpose: Purpose::Train,
             reason: "why".into(),
+            brief: "why".into(),
+            shards: None,
+            cause: None,
+            is_excused: false,
             failure: true,
             reached: Step(3),
             last_step: AT,
@@ -292,7 +297,7 @@ mod tests {
 
     fn evict(node: u64, cause: &str) -> Command {
         let (node, incarnation) = (name(node), Incarnation(node));
-        Command::Evict { node, incarnation, cause: cause.into(), at: AT, kind: None }
+        Command::Evict { node, incarnation, cause: cause.into(), at: AT, kind: FailureKind::Left }
     }
 
     /// The same facts and the same state as without packing.
@@ -338,7 +343,7 @@ mod tests {
         let mut state = job(3);
         let (first, generation) = (plan(&state, 1..=3), Generation(1));
         let seal = Seal { generation, restore: Restore::Initial, reason: String::new(), at: AT };
-        let (node, incarnation, kind) = (name(1), Incarnation(1), Some(FailureKind::Quarantined));
+        let (node, incarnation, kind) = (name(1), Incarnation(1), FailureKind::Quarantined);
         let commands = vec![
             first,
             Command::Seal(seal),
@@ -354,29 +359,29 @@ mod tests {
             },
             Command::LossRise(Some(exploded)),
             Command::Refuse { node, incarnation, cause: String::new(), at: AT, kind },
-            evict(2, "").with_kind(FailureKind::Left),
+            evict(2, ""),
             Command::Fail { why: String::new(), final_: true, at: AT, kind },
         ];
         check(&mut state, commands);
         assert!(state.is_recovery_checkpoint(Step(1)) && state.loss_explosion().is_some());
         let kinds = [state.removal(&name(1)), state.removal(&name(2)), state.failure()];
-        assert_eq!(kinds, [kind, Some(FailureKind::Left), kind]);
+        assert_eq!(kinds, [kind, FailureKind::Left, kind].map(Some));
     }
 
     #[test]
-    fn a_plan_is_stored_as_the_four_commands_that_released_logs_have() {
+    fn a_plan_is_stored_as_the_four_commands_that_stored_logs_have() {
         let mut state = job(4);
         let generation = Generation(1);
         let command = |index: u32, fields| [codec::encode(&(0_u32, index)), fields].concat();
-        let released = [
+        let stored = [
             codec::encode(&4_u64),
-            codec::encode(&(2_u32, Next::new(&state, bare_plan(&state, 1..=4)))),
+            codec::encode(&(2_u32, Next::new(&state, &bare_plan(&state, 1..=4)))),
             command(25, codec::encode(&(generation, 2_u32))),
             command(23, codec::encode(&(generation, AT))),
             command(26, codec::encode(&(generation, 1_u32))),
         ];
         let new = detailed_plan(&state);
-        assert_eq!(codec::encode(&state.pack(vec![new.clone()])), released.concat());
+        assert_eq!(codec::encode(&state.pack(vec![new.clone()])), stored.concat());
         check(&mut state, vec![new]);
         assert_eq!(state.chosen_shards(), Some(2));
         assert_eq!(state.plan_cause(generation), Some(PlanCause::FasterLayout));

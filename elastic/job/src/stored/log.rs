@@ -7,6 +7,11 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+use super::{
+    map_variants,
+    plan::StoredPlan,
+    sentences::{failure_kind, removal_kind},
+};
 use crate::{
     Era, Generation, Incarnation, NodeId, Step, StoreId,
     admission::TokenChange,
@@ -14,17 +19,16 @@ use crate::{
     failure::{FailureKind, worker_errors::WorkerFailure},
     hosts::HostChange,
     incident::LastStep,
-    map_variants,
     plan::{Plan, Seal, Timestamp},
     reforming::Reforming,
     report::{Digests, FinalReport, ResumeTiming},
-    unstable::{Command, Event, Inheritance, JobState, NewPlan, PlanCause},
+    unstable::{Command, Event, Inheritance, JobState, PlanCause},
 };
 
 /// The encoding of a [`Command`], by variant index: append variants, and change none.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename = "Command")]
-#[allow(missing_docs, reason = "the live commands document them")]
+#[allow(missing_docs, reason = "`Command` documents them")]
 pub enum Stored {
     Admit {
         node: NodeId,
@@ -71,7 +75,7 @@ pub enum Stored {
         incarnation: Incarnation,
         at: Timestamp,
     },
-    Plan(Plan),
+    Plan(StoredPlan),
     Seal(Seal),
     Resume {
         generation: Generation,
@@ -143,7 +147,7 @@ pub enum Stored {
 /// A [`Stored`] command with a field that it lacks. Entries also store `LossRise` in this form.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename = "CommandExt")]
-#[allow(missing_docs, reason = "the released `CommandExt` documents them")]
+#[allow(missing_docs, reason = "`Command` documents them")]
 pub enum Annotated {
     WithKind(FailureKind, Stored),
     Recovery(Stored),
@@ -170,7 +174,7 @@ macro_rules! map_command {
 impl From<Command> for Stored {
     fn from(command: Command) -> Self {
         map_command!(command, Command => Stored,
-            Command::Plan(new) => Self::Plan(new.plan),
+            Command::Plan(plan) => Self::Plan((&plan).into()),
             Command::Evict { node, incarnation, cause, at, .. } =>
                 Self::Evict { node, incarnation, cause, at },
             Command::Refuse { node, incarnation, cause, at, .. } =>
@@ -191,12 +195,19 @@ impl Stored {
         recovery: bool,
     ) -> Option<Vec<Event>> {
         let command = map_command!(self, Stored => Command,
-            Self::Plan(plan) => Command::Plan(plan.into()),
-            Self::Evict { node, incarnation, cause, at } =>
-                Command::Evict { node, incarnation, cause, at, kind },
-            Self::Refuse { node, incarnation, cause, at } =>
-                Command::Refuse { node, incarnation, cause, at, kind },
-            Self::Fail { why, final_, at } => Command::Fail { why, final_, at, kind },
+            Self::Plan(plan) => Command::Plan((&plan).into()),
+            Self::Evict { node, incarnation, cause, at } => {
+                let kind = kind.unwrap_or_else(|| removal_kind(&cause));
+                Command::Evict { node, incarnation, cause, at, kind }
+            }
+            Self::Refuse { node, incarnation, cause, at } => {
+                let kind = kind.unwrap_or_else(|| removal_kind(&cause));
+                Command::Refuse { node, incarnation, cause, at, kind }
+            }
+            Self::Fail { why, final_, at } => {
+                let kind = kind.unwrap_or_else(|| failure_kind(&why));
+                Command::Fail { why, final_, at, kind }
+            }
             Self::CommitCheckpoint { era, generation, step, stage, files, stall_micros, at } =>
                 Command::CommitCheckpoint {
                     era, generation, step, stage, files, stall_micros, at, recovery,
@@ -221,7 +232,7 @@ impl Stored {
             Self::ExplainPlan { generation, cause }
                 if is_open(generation) && state.plan_cause(generation).is_none() =>
             {
-                state.record_cause(cause, state.plan.as_ref()?.at);
+                state.record_cause(cause);
             }
             Self::Excuse { generation, at } if generation == newest => state.excuse(at),
             _ => return None,
@@ -240,28 +251,28 @@ impl Annotated {
     }
 }
 
-pub(crate) fn split_plan(new: NewPlan) -> (Plan, Vec<Stored>) {
-    let NewPlan { plan, shards, cause, is_excused } = new;
+/// The commands that follow a plan.
+pub(super) fn details(plan: &Plan) -> impl Iterator<Item = Stored> {
     let generation = plan.generation;
     let details = [
-        shards.map(|shards| Stored::ChooseLayout { generation, shards }),
-        is_excused.then_some(Stored::Excuse { generation, at: plan.at }),
-        cause.map(|cause| Stored::ExplainPlan { generation, cause }),
+        plan.shards.map(|shards| Stored::ChooseLayout { generation, shards }),
+        plan.is_excused.then_some(Stored::Excuse { generation, at: plan.at }),
+        plan.cause.map(|cause| Stored::ExplainPlan { generation, cause }),
     ];
-    (plan, details.into_iter().flatten().collect())
+    details.into_iter().flatten()
 }
 
 /// Adds `next` to the plan before it, if it is one of its details. Returns whether it was.
-pub(crate) fn join_plan(new: &mut NewPlan, next: &Stored) -> bool {
-    let own = new.plan.generation;
+pub(super) fn add_detail(plan: &mut Plan, next: &Stored) -> bool {
+    let own = plan.generation;
     match *next {
         Stored::ChooseLayout { generation, shards } if generation == own => {
-            new.shards = Some(shards)
+            plan.shards = Some(shards)
         }
-        Stored::Excuse { generation, at } if generation == own && at == new.plan.at => {
-            new.is_excused = true
+        Stored::Excuse { generation, at } if generation == own && at == plan.at => {
+            plan.is_excused = true
         }
-        Stored::ExplainPlan { generation, cause } if generation == own => new.cause = Some(cause),
+        Stored::ExplainPlan { generation, cause } if generation == own => plan.cause = Some(cause),
         _ => return false,
     }
     true

@@ -1,4 +1,4 @@
-//! Packs a storage heartbeat into the released [`Pulse`], which has no field for its seal.
+//! Packs a storage heartbeat into a [`Pulse`], which has no field for its seal.
 //!
 //! `Pulse::count` has 16 bits for the seal's era, 22 for its generation, and 26 for the count. An
 //! overflow names a later seal, which only makes survivors wait longer.

@@ -7,9 +7,11 @@ use clap::{Args, Subcommand};
 use config::schema::ExportDtype;
 use job::model::Family;
 
+use super::{average, hugging_face, torchtitan};
+
 /// Checkpoints.
 #[derive(Debug, Subcommand)]
-pub enum CkptCommand {
+pub(in crate::command) enum CkptCommand {
     /// List the checkpoints of a folder, or the tensors of one checkpoint.
     Ls {
         /// A checkpoint folder, or one step-N in it; a path or a URL.
@@ -87,11 +89,20 @@ pub enum CkptCommand {
         #[arg(long, alias = "export_dtype", value_name = "TYPE")]
         export_dtype: Option<ExportDtype>,
     },
+    /// Average the weights of several checkpoints.
+    Average(average::AverageArgs),
+    /// Export a checkpoint's model as LitGPT's lit_model.pth. LoRA adapters are merged into it.
+    ToLitgpt(hugging_face::ToLitgptArgs),
+    /// Convert a checkpoint for torchtitan 0.4.0, with its optimizer state. 0.2.2 needs no conversion.
+    #[command(
+        after_help = "To resume from it, the recipe needs checkpointer.exclude_from_loading = [\"dataloader\"]."
+    )]
+    ToTorchtitan(torchtitan::ToTorchtitanArgs),
 }
 
 /// Arguments of `elastic ckpt show`.
 #[derive(Clone, Debug, Args)]
-pub struct ShowArgs {
+pub(in crate::command) struct ShowArgs {
     /// A checkpoint, or a folder of checkpoints to take the latest from.
     pub dir: PathBuf,
     /// Print a JSON object.
@@ -104,7 +115,7 @@ pub struct ShowArgs {
 
 /// Arguments of `elastic ckpt to-hf`.
 #[derive(Clone, Debug, Args)]
-pub struct ToHfArgs {
+pub(in crate::command) struct ToHfArgs {
     /// A checkpoint, or a folder of checkpoints to take the latest from.
     pub source: PathBuf,
     /// The new folder.
@@ -118,11 +129,14 @@ pub struct ToHfArgs {
     /// Maximum size of a safetensors file.
     #[arg(long, alias = "max_shard_size", value_name = "BYTES", default_value_t = 5_000_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub max_shard_size: u64,
+    /// Leave out an expert bias that the format lacks. The export may then choose other experts.
+    #[arg(long, alias = "drop_expert_bias")]
+    pub drop_expert_bias: bool,
 }
 
 /// Arguments of `elastic ckpt from-hf`.
 #[derive(Clone, Debug, Args)]
-pub struct FromHfArgs {
+pub(in crate::command) struct FromHfArgs {
     /// A hub name, or a folder with safetensors, pytorch_model.bin or lit_model.pth.
     pub source: PathBuf,
     /// The new checkpoint.
@@ -141,7 +155,7 @@ pub struct FromHfArgs {
 /// Which model it is. Of a Llama, rows of queries and keys are in another order in
 /// Hugging Face's models, head by head.
 #[derive(Clone, Debug, Args)]
-pub struct HfModel {
+pub(in crate::command) struct HfModel {
     /// Number of attention heads. By default it comes from the job that saved the checkpoint,
     /// from config.json, or from --model-flavor.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=65_536))]
@@ -163,14 +177,14 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::cli::{Cli, Command};
+    use crate::command::line::{Cli, Command};
 
     #[track_caller]
     fn parse(line: &str) -> CkptCommand {
         let words = ["elastic", "ckpt"].into_iter().chain(line.split_whitespace());
         match Cli::try_parse_from(words).map(|cli| cli.command) {
             Ok(Command::Ckpt(command)) => command,
-            other => panic!("{other:?}"),
+            _ => panic!("{line}"),
         }
     }
 

@@ -1,5 +1,5 @@
 //! Typed access to [`Facts::divides`], the sizes that tensor parallelism divides. That list is
-//! public and stored with jobs, so its entries stay keyed by the labels that errors print.
+//! stored with jobs, so its entries stay keyed by the labels that errors print.
 
 use super::Facts;
 
