@@ -37,7 +37,6 @@ NAMESPACES = (
     "root and network namespaces",
     "unshare --net sh -c 'ip link add name br0 type bridge && ip link add type veth'",
 )
-RELEASES = "the released packages, built from git", "python3 chaos-tests/released/package.py"
 CHROMIUM = "Chromium, on PATH or in CHROMIUM", '"${CHROMIUM:-chromium}" --version'
 LLAMA_CPP = "llama.cpp from conda-forge, and its converter from PyPI", "scripts/llama_cpp.sh"
 OPTIMIZERS = "the Trainer's optional optimizers from PyPI", "scripts/optimizers.sh"
@@ -62,7 +61,6 @@ NEEDS = {
     "hub_templates": HUB,
     "campaign_vanished_nodes": NAMESPACES,
     "campaign_spot_job": NAMESPACES,
-    "what_a_release": RELEASES,
     "campaign_a_million_steps": CHROMIUM,
 }
 # The variables that choose a campaign's seeds, by a part of its name.

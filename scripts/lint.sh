@@ -6,9 +6,7 @@ cd "$(dirname "$0")/.." || exit
 
 failed=0
 cargo fmt --all --check || failed=1
-# This also compiles the fixtures of the released API.
 cargo clippy --release --workspace --all-targets --keep-going -- --deny warnings || failed=1
-"$VENV/bin/python" -B chaos-tests/released/api/added.py || failed=1
 scripts/rustdoc.sh || failed=1
 export RUFF_NO_CACHE=true
 "$VENV/bin/ruff" check || failed=1

@@ -30,7 +30,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # Tests read the examples of earlier releases.
+          # The test of `pip install git+URL` refuses a shallow clone.
           fetch-depth: 0
           persist-credentials: false
       - uses: actions/cache@v4

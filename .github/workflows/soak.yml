@@ -25,7 +25,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # Campaigns build earlier releases.
+          # The test of `pip install git+URL` refuses a shallow clone.
           fetch-depth: 0
           persist-credentials: false
       - name: Restore the build of the tests

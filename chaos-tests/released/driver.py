@@ -20,6 +20,8 @@ HERE = Path(__file__).resolve().parent
 COMMITS = ["27db1be", "2e5bf5e", "987d6b15", "f358a09f", "f820014b", "19da8548", "7d581d30"]
 COMMITS += ["0844922c"]
 RELEASES = [HERE / commit for commit in COMMITS]
+# The interface and the documented programs of 0.6.0.
+SNAPSHOT = HERE / "fb0798fe"
 TIMEOUT_S = 300
 # Under any other name, the package would count as a part of the script in the folder above it.
 SITE = "site-packages"

@@ -6,12 +6,11 @@ again to make a test pass.
 The keys and join tokens in the archives belong to those throwaway jobs.
 
   interface    check commands, flags, keys, JSON fields, metrics, routes and the Python API
+  programs     run the frozen Python examples and documented programs, all or the named groups
   digests      check the digests of the named jobs, or of all, on pinned code paths
-  programs     run the releases' Python examples and documented programs, all or the named groups
-  promises     check what the releases' documentation promised to scripts, all or the named cases
   native       check the unpinned digests of 9c79ed2, on the kind of machine that recorded them
   add-machine  record this machine's own pinned digests; give it the programs of --release
-  record       write the archives, digests, interface, defaults and programs of the newest release
+  snapshot     replace the interface and the frozen programs with those of a new release
 """
 
 import argparse
@@ -25,11 +24,10 @@ from typing import Any
 
 import interface
 import jobs
-import promises
 import python_programs
-from driver import HERE, RELEASES, Elastic
+from driver import HERE, RELEASES, SNAPSHOT, Elastic
 
-VERSIONS = {"all": slice(None), "oldest": slice(1), "later": slice(1, None)}
+INTERFACE = SNAPSHOT / "interface.txt"
 ADVICE = """\
 TRAJ-1: {names} ended with other digests than {release} did on
   {recorded}
@@ -44,11 +42,13 @@ differently despite the pins. Record its digests with those programs, and commit
     --source OLD --release {release}
 See "Released digests" in docs/internals/testing.md."""
 
-# These have an upgrade step in the changelog.
-CHANGED_DEFAULTS = (
+# These have changed since the snapshot, with an upgrade step in the changelog.
+CHANGED = (
     r"alias finetune.*: (lr_scheduler\.warmup_steps = 100|sft\.fit_seq_len = true)"
     r"|python read_examples default max_length = 2048"
     r"|elastic data prepare --validation-fraction defaults to 0\.05"
+    # `--print-config` no longer lists these keys. aliases.txt checks that they are still accepted.
+    r"|key (job\.revision|training\.dataset_reader)( defaults to unset)?"
 )
 
 
@@ -66,18 +66,13 @@ def required_arguments(line: str) -> tuple[str, set[str]] | None:
     return (match[1], set(re.findall(r"\w+", match[2]))) if match else None
 
 
-def recorded_interface(releases: list[Path]) -> set[str]:
-    files = [folder / "interface.txt" for folder in (HERE, *releases)]
-    return {line for file in files for line in file.read_text().splitlines()}
-
-
 def check_interface(elastic: Elastic) -> None:
-    recorded = recorded_interface(RELEASES)
+    recorded = set(INTERFACE.read_text().splitlines())
     observed = interface.observe(elastic)
     required = dict(filter(None, map(required_arguments, observed)))
     missing = set()
     for line in recorded - observed:
-        if re.fullmatch(CHANGED_DEFAULTS, line):
+        if re.fullmatch(CHANGED, line):
             continue
         # An argument may become optional.
         name, before = required_arguments(line) or ("", set())
@@ -122,21 +117,11 @@ def add_machine(elastic: Elastic, release: str) -> None:
     file.write_text(json.dumps(records, indent=2) + "\n")
 
 
-def record(elastic: Elastic) -> None:
-    newest = RELEASES[-1]
-    if (newest / "digests.json").exists():
-        sys.exit(f"{newest} is recorded already")
-    python_programs.record(elastic.source, newest)
-    jobs.record_stopped_jobs(elastic)
-    add_machine(elastic, newest.name)
-    elastic.remove("model")
-    lines = interface.observe(elastic) - recorded_interface(RELEASES[:-1])
+def snapshot(elastic: Elastic) -> None:
+    python_programs.record(elastic.source)
+    lines = interface.observe(elastic)
     steady = sorted(line for line in lines if not line.startswith(interface.UNSTEADY))
-    (newest / "interface.txt").write_text("\n".join(steady) + "\n")
-    values = (
-        line.partition("#")[0].strip() for line in elastic("run", "--print-config").split("\n")
-    )
-    (newest / "defaults.toml").write_text("\n".join(filter(None, values)) + "\n")
+    INTERFACE.write_text("\n".join(steady) + "\n")
 
 
 def main() -> None:
@@ -144,13 +129,11 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
-        "action",
-        choices=["interface", "digests", "programs", "promises", "native", "add-machine", "record"],
+        "action", choices=["interface", "programs", "digests", "native", "add-machine", "snapshot"]
     )
     parser.add_argument("programs", type=Path, help="folder with elastic and elastic-worker")
-    parser.add_argument("names", nargs="*", help=f"groups, cases or jobs: {' '.join(jobs.NAMES)}")
+    parser.add_argument("names", nargs="*", help=f"groups or jobs: {' '.join(jobs.NAMES)}")
     parser.add_argument("--layouts", action="store_true", help="the new jobs, not the stopped ones")
-    parser.add_argument("--versions", choices=VERSIONS, default="all", help="of each program")
     parser.add_argument("--release", choices=[it.name for it in RELEASES], help="only its jobs")
     parser.add_argument("--source", type=Path, default=HERE / "../..", help="their checkout")
     parser.add_argument("--folder", type=Path, help="work here, and keep the last job's files")
@@ -162,7 +145,7 @@ def main() -> None:
         paths = (arguments.programs, arguments.source, arguments.folder or Path(scratch))
         programs, source, folder = (path.resolve() for path in paths)
         elastic = Elastic(programs, source, folder)
-        if arguments.action in ("digests", "add-machine", "record"):
+        if arguments.action in ("digests", "add-machine"):
             elastic.pin(arguments.kernels)
         match arguments.action:
             case "interface":
@@ -172,16 +155,13 @@ def main() -> None:
                 names = [it for it in names if arguments.release in (None, jobs.recorded_by(it))]
                 check_digests(elastic, arguments.names or names)
             case "programs":
-                versions = VERSIONS[arguments.versions]
-                python_programs.check(elastic.with_python(), arguments.names, versions)
-            case "promises":
-                promises.check(elastic.with_python(), arguments.names)
+                python_programs.check(elastic.with_python(), arguments.names)
             case "native":
                 check_native(elastic)
             case "add-machine":
                 add_machine(elastic, arguments.release)
             case _:
-                record(elastic)
+                snapshot(elastic)
 
 
 if __name__ == "__main__":

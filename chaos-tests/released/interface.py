@@ -16,7 +16,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
 
-from driver import HERE, RELEASES, TIMEOUT_S, Elastic, wait_for
+from driver import HERE, RELEASES, SNAPSHOT, TIMEOUT_S, Elastic, wait_for
 from jobs import SHARDED, SHORT
 
 ENDLESS = 1_000_000
@@ -78,7 +78,7 @@ def aliases(elastic: Elastic) -> Iterator[str]:
     """
     elastic("ckpt", "to-hf", "outputs/checkpoint", "model")
     defaults = set(keys(elastic, "run"))
-    for line in "".join((it / "aliases.txt").read_text() for it in RELEASES).splitlines():
+    for line in (SNAPSHOT / "aliases.txt").read_text().splitlines():
         *arguments, last = line.split()
         if last == "--print-config":
             # The revision of a local model is a digest of its weights, which depend on the CPU.

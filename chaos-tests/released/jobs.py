@@ -1,8 +1,7 @@
 """The jobs whose digests are recorded: new ones in each layout, and stopped ones."""
 
-import shutil
 import subprocess
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from driver import HERE, RELEASES, SITE, Elastic, standalone
@@ -182,20 +181,3 @@ def archive(elastic: Elastic, job: Stopped, *inputs: str) -> None:
         [*tar, "--file", job.archive, "outputs", *inputs], cwd=elastic.folder, check=True
     )
     elastic.remove("outputs")
-
-
-def record_stopped_jobs(elastic: Elastic) -> None:
-    """Those of the newest release."""
-    shutil.copy(HERE / "987d6b15/small.toml", elastic.folder)
-    elastic.unpack(HERE / "stopped-job.tar.gz", "data")
-    elastic.environment |= SAME_MACHINE
-
-    # The test double of the driver shows a GPU, which a build for the CPU cannot use.
-    beside_gpu = replace(elastic, environment=elastic.environment | {"CUDA_VISIBLE_DEVICES": "0"})
-    (elastic.folder / "libcuda.so.1").symlink_to(elastic.programs / "deps/libnccl_double.so")
-    beside_gpu.environment["LD_LIBRARY_PATH"] += f":{elastic.folder}"
-    for step, keys in (12, []), (24, [RUINOUS, "--job.reconfigure"]):
-        command = [*BEST.split(), "--elastic.device=auto", *keys]
-        with beside_gpu.running(*command, until=f"outputs/checkpoint/step-{step}"):
-            pass
-    archive(elastic, STOPPED["0844922c-best"], "small.toml", "data")

@@ -1,4 +1,4 @@
-"""Writes the files that the releases' programs read. Tiny local models have the hub's names."""
+"""Writes the files that the frozen programs read. Tiny local models have the hub's names."""
 
 import json
 from pathlib import Path

@@ -1,7 +1,7 @@
-"""Runs each release's Python examples, and the programs in its documentation.
+"""Runs the frozen copies of 0.6.0's Python examples, and of the programs in its manual.
 
-RELEASE/programs has those that no earlier release has, byte for byte. They end in .txt, so that
-formatters leave them alone.
+The group "docs" also has whole programs for what the reference shows only in fragments. The copies
+end in .txt, so that formatters leave them alone.
 """
 
 import re
@@ -9,8 +9,9 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from driver import HERE, RELEASES, SITE, Elastic
+from driver import HERE, SITE, SNAPSHOT, Elastic
 
+PROGRAMS = SNAPSHOT / "programs"
 RUN = "run train.py --standalone=1 --summary=summary.json"
 SHORT = f"{RUN} --training.steps=2"
 SMALL = "--training.global_batch_size=1 --training.local_batch_size=1"
@@ -151,9 +152,8 @@ GROUPS = {
 }
 
 
-def check(elastic: Elastic, groups: list[str], versions: slice) -> None:
-    """`versions` selects among those of each program, which are in the order of the releases."""
-    stored = {file.stem for it in RELEASES for file in it.glob("programs/*")}
+def check(elastic: Elastic, groups: list[str]) -> None:
+    stored = {file.stem for file in PROGRAMS.iterdir()}
     if odd := stored ^ {name for group in GROUPS.values() for name in group}:
         sys.exit(f"these programs are not both stored and listed in GROUPS: {sorted(odd)}")
     inputs = elastic.within("inputs")
@@ -163,15 +163,14 @@ def check(elastic: Elastic, groups: list[str], versions: slice) -> None:
             pip = f"-m pip install --quiet --no-deps --no-compile --target={SITE}"
             elastic.python(*pip.split(), *FROM_PYPI[group].split())
         for name, program in GROUPS[group].items():
-            for file in [it for at in RELEASES for it in at.glob(f"programs/{name}.txt")][versions]:
-                print(file, file=sys.stderr)
-                own = elastic.within(str(file.relative_to(HERE)))
-                for given in inputs.folder.iterdir():
-                    (own.folder / given.name).symlink_to(given)
-                run(own, program, file.read_text())
+            print(name, file=sys.stderr)
+            own = elastic.within(f"programs/{name}")
+            for given in inputs.folder.iterdir():
+                (own.folder / given.name).symlink_to(given)
+            run(own, program, (PROGRAMS / f"{name}.txt").read_text())
 
 
-def record(source: Path, release: Path) -> None:
+def record(source: Path) -> None:
     """Stores the programs of a checkout. One from the documentation is named by its heading."""
     files = [*source.glob("examples/python/*.py"), *source.glob("elastic/src/command/init/*.py")]
     found = [(file.stem, file.read_text()) for file in files if not file.stem.endswith("_plain")]
@@ -181,12 +180,9 @@ def record(source: Path, release: Path) -> None:
         # That page has signatures and fragments.
         if page.name != "python-api.md":
             found += programs_in(page)
-    known = {file.read_text() for file in HERE.glob("*/programs/*")}
-    (release / "programs").mkdir(exist_ok=True)
+    assert len(dict(found)) == len(found), "two programs have the same name"
     for name, code in found:
-        if code not in known:
-            with (release / f"programs/{name}.txt").open("x") as file:
-                file.write(code)
+        (PROGRAMS / f"{name}.txt").write_text(code)
 
 
 def programs_in(page: Path) -> list[tuple[str, str]]:

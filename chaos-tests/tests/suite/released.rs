@@ -221,42 +221,31 @@ fn a_stopped_accelerator_job_starts_its_trackers_from_its_state() {
 }
 
 #[test]
-fn the_oldest_version_of_each_python_example_runs() {
-    stdout(check("programs").args(["examples", "--versions=oldest"]));
+fn each_frozen_python_example_runs() {
+    stdout(check("programs").arg("examples"));
 }
 
 #[test]
-fn the_oldest_version_of_each_documented_python_program_runs() {
-    stdout(check("programs").args(["docs", "--versions=oldest"]));
-}
-
-#[test]
-#[ignore = "campaign: each release adds some"]
-fn campaign_later_versions_of_the_python_programs_run() {
-    stdout(check("programs").args(["examples", "docs", "--versions=later"]));
+fn each_frozen_program_of_the_reference_runs() {
+    stdout(check("programs").arg("docs"));
 }
 
 #[test]
 #[ignore = "campaign: over a thousand steps, and GRPO's generation"]
-fn campaign_the_guides_programs_of_each_release_run() {
+fn campaign_the_frozen_programs_of_the_guides_run() {
     stdout(check("programs").arg("guides"));
 }
 
 #[test]
 #[ignore = "campaign: runs torch.compile, and imports diffusers"]
-fn campaign_compiled_and_flux_examples_of_each_release_run() {
+fn campaign_the_frozen_compiled_and_flux_examples_run() {
     stdout(check("programs").args(["compile", "diffusers"]));
 }
 
 #[test]
 #[ignore = "campaign: downloads Lightning and torchtitan from PyPI"]
-fn campaign_lightning_and_torchtitan_examples_of_each_release_run() {
+fn campaign_the_frozen_lightning_and_torchtitan_examples_run() {
     stdout(check("programs").args(["lightning", "torchtitan"]));
-}
-
-#[test]
-fn all_promises_to_python_scripts_hold() {
-    stdout(&mut check("promises"));
 }
 
 #[test]
@@ -293,11 +282,7 @@ fn flags_keys_json_fields_metrics_routes_exit_codes_and_python_names_still_exist
 
 /// Both sides of the comparison come from the current build, so new keys do not affect it.
 #[test]
-fn config_values_are_still_accepted_and_defaults_are_unchanged() {
-    let values = |arguments: &[&str]| -> Vec<String> {
-        let text = stdout(Command::new(elastic()).args(["run", "--print-config"]).args(arguments));
-        text.lines().filter_map(|line| Some(line.split('#').next()?.trim().to_owned())).collect()
-    };
+fn stored_configurations_load_and_defaults_are_unchanged() {
     // A stored job's missing keys have these values.
     let releases =
         ". 27db1be 2e5bf5e 987d6b15 f358a09f f820014b 19da8548 7d581d30 0844922c fb0798fe";
@@ -306,12 +291,9 @@ fn config_values_are_still_accepted_and_defaults_are_unchanged() {
         let loaded = config::Config::load(Some(&file), &[]).unwrap();
         assert_eq!(loaded, config::Config::default(), "{release}");
     }
-    for choice in read(fixture("choices.txt")).lines() {
-        values(&[choice]);
-    }
 }
 
-/// A deliberate change: 9c79ed2 exited with 2. The node sleeps through its minute of retries.
+/// The node sleeps through its minute of retries.
 #[test]
 fn a_node_that_reaches_nobody_exits_with_75() {
     // A client's port refuses connections, and no other test's job can take it.
@@ -326,7 +308,7 @@ fn a_node_that_reaches_nobody_exits_with_75() {
     assert_eq!(output.status.code(), Some(75));
 }
 
-/// A deliberate change: 9c79ed2 ignored such values, and trained another model.
+/// To ignore such a value would train another model.
 #[test]
 fn an_unsupported_value_in_config_json_is_refused() {
     let model = tempfile::tempdir().expect("a folder");
@@ -341,8 +323,8 @@ fn an_unsupported_value_in_config_json_is_refused() {
     }
 }
 
-/// The examples stand for users' programs, so they must build from their released source.
-/// The module `own_model` runs the third one.
+/// The examples stand for users' programs, so a change of their source needs an upgrade step in the
+/// changelog. The module `own_model` runs the third one.
 #[test]
 fn example_programs_work_unchanged() {
     let sums = fixture("examples.sha256");

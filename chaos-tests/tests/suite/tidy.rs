@@ -112,21 +112,6 @@ fn the_patch_of_make_broken_rules_applies() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// The product runs on the types in the `unstable` modules.
-#[test]
-fn only_compatibility_files_use_the_released_messages() {
-    let mut files = Vec::new();
-    for folder in ["actors", "elastic", "engine", "transport"] {
-        collect(&root().join(folder), &mut files);
-    }
-    files.retain(|path| {
-        let is_compat = path.iter().any(|part| part == "compat" || part == "compat.rs");
-        let text = fs::read_to_string(path).unwrap_or_default();
-        !is_compat && ["Envelope", "handle_any(", "decide_any("].iter().any(|it| text.contains(it))
-    });
-    assert_eq!(files, [""; 0].map(PathBuf::from));
-}
-
 /// Moving tests to `make test-all` must not leave a guarantee without one in `make test`.
 #[test]
 fn every_guarantee_has_a_test_that_is_no_campaign() {

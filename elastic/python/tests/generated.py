@@ -1,8 +1,7 @@
 """generated.py SEED stock|elastic [kills]: a random program for two devices.
 
 It is a `Trainer` script, an Accelerate loop or a plain loop, and saves its outcome in `outcome.pt`.
-With `kills`, the main rank dies twice, so that a rank which has joined ends as the main one. The
-variable IN_FLOAT32 turns bfloat16 off.
+With `kills`, the main rank dies twice, so that a rank which has joined ends as the main one.
 """
 
 import copy
@@ -59,7 +58,7 @@ HABITS: dict[str, list[Any]] = {
     "unwraps": [False, True],
     "keeps_state": [False, False, True],
 }
-OF_EVERY_RELEASE: dict[str, list[Any]] = {
+SIMPLE: dict[str, list[Any]] = {
     "loss": ["plain", "tokens", "logged gather"],
     "callback": ["average", "patience"],
     "sampler": ["random", "sequential"],
@@ -78,9 +77,9 @@ def choose(seed: int) -> SimpleNamespace:
     places = rng.sample(PLACES, rng.randrange(5)) if kind == "trainer" else ["loss"]
     chosen["collectives"] = {place: rng.choice(habits.COLLECTIVES) for place in places}
     chosen["copies"] = rng.sample([*habits.COPIES], 6 if kind == "steps" else rng.randrange(3))
-    # One thing that a release cannot do hides all that it gets right, so many programs do less.
+    # One refused habit hides all that elastic gets right, so many programs do less.
     if seed % 6 == 3 or seed % 12 == 7:
-        chosen |= {name: rng.choice(values) for name, values in OF_EVERY_RELEASE.items()}
+        chosen |= {name: rng.choice(values) for name, values in SIMPLE.items()}
     if seed % 5 > 2:
         chosen |= {"term": None, "unwraps": False, "collectives": {}}
     chosen["unusual"] = rng.choice([None] * 4 + habits.UNUSUAL)
@@ -91,7 +90,6 @@ def choose(seed: int) -> SimpleNamespace:
     # In the pass that judges a loop's gather, the launcher's missing variable would end the script.
     if kind == "loop" and chosen["unusual"] == "launcher":
         chosen |= {"term": None, "collectives": {}}
-    chosen["bf16"] &= "IN_FLOAT32" not in os.environ
     return SimpleNamespace(kind=kind, **chosen)
 
 
@@ -332,7 +330,6 @@ def trainer_class(program: SimpleNamespace) -> Any:
 
 def with_trainer(program: SimpleNamespace, elastic: Any) -> dict[str, Any] | None:
     kind, net = trainer_class(program), Net(program)
-    # Not every release sends that event.
     steers = (SteersSubsteps if "substep" in program.callback else Steers)(
         program, Copier(program, net)
     )

@@ -1,13 +1,6 @@
-"""Random programs give their result under DDP, also through joins and changes of the main rank.
-
-What a release trained to that result, today's package does too.
-"""
+"""Random programs give their result under DDP, also through joins and changes of the main rank."""
 
 import os
-import subprocess
-import sys
-from collections import Counter
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +8,7 @@ import generated
 import pytest
 import torch
 from differential import assert_same
-from harness import PYTHON, ROOT, Process, free_port, run
+from harness import PYTHON, Process, free_port, run
 
 SCRIPT = Path(generated.__file__)
 
@@ -96,65 +89,3 @@ def test_campaign_more_programs() -> None:
         while Process.started:
             Process.started.pop().kill()
     assert not failed, "\n\n".join(f"seed {seed}: {why}" for seed, why in failed.items())
-
-
-def released_packages() -> dict[str, str]:
-    """Their folders, by commit."""
-    builder = ROOT / "chaos-tests/released/package.py"
-    folders = subprocess.check_output([sys.executable, builder], text=True).splitlines()
-    return {Path(folder).name: folder for folder in folders}
-
-
-def shortfalls(name: str, package: str, seed: int, stock: Any) -> dict[str, str]:
-    """Why a package does not give the stock weights, or the stock copies of them."""
-
-    def alone(package: str, seed: int) -> None:
-        Process(PYTHON, SCRIPT, seed, "elastic", PYTHONPATH=package).finish()
-
-    try:
-        ours = outcome(name, partial(alone, package), seed)
-    except AssertionError as error:
-        return dict.fromkeys(results(stock), str(error)[-600:])
-    found = {}
-    for part, expected in results(stock).items():
-        try:
-            assert_same(results(ours)[part], expected, tolerance=tolerance_of(seed))
-        except (AssertionError, ValueError) as error:
-            found[part] = str(error)
-    return found
-
-
-def shortfalls_in_float32(name: str, package: str, seed: int) -> dict[str, str]:
-    """The tolerance of bfloat16 also passes a wrong loss."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("IN_FLOAT32", "1")
-        stock = outcome(f"stock-for-{name}", under_ddp, seed)
-        return shortfalls(f"{name}-float32", package, seed, stock)
-
-
-def results(outcome: Any) -> dict[str, Any]:
-    return {"weights": outcome["weights"], **outcome.get("copies", {})}
-
-
-def test_campaign_what_a_release_trained_rightly_still_trains() -> None:
-    """A release runs where today's package falls short, and until it has shown that it works."""
-    packages = released_packages()
-    counts, broken = Counter[str](), []
-    for seed in seeds("0..48"):
-        stock = outcome("stock", under_ddp, seed)
-        today = shortfalls("today", os.environ["PYTHONPATH"], seed, stock)
-        counts["today: wrong or refused" if today else "today: right"] += 1
-        for commit, package in packages.items():
-            if today or not counts[f"{commit}: right"]:
-                released = shortfalls(commit, package, seed, stock)
-                if today.keys() - released.keys() and generated.choose(seed).bf16:
-                    released |= shortfalls_in_float32(commit, package, seed)
-                counts[f"{commit}: wrong or refused" if released else f"{commit}: right"] += 1
-                for part in sorted(today.keys() - released.keys())[:1]:
-                    program = generated.choose(seed)
-                    broken.append(
-                        f"seed {seed}, {part}, right on {commit}: {program}\n{today[part]}"
-                    )
-    print(dict(sorted(counts.items())))
-    assert not broken, "\n\n".join(broken)
-    assert all(counts[f"{commit}: right"] for commit in packages), counts

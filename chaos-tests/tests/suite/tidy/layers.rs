@@ -9,10 +9,8 @@ use serde_json::Value;
 
 use super::{cargo, root};
 
-/// From the bottom up. A crate may use those of its own layer and of the layers below. `job` is the
-/// one crate that is not in the layer of its top-level folder, because users name it by its path.
-const LAYERS: [&str; 7] =
-    ["transport", "engine", "elastic/job", "actors", "elastic", "examples", "chaos-tests"];
+/// From the bottom up. A crate may use those of its own layer and of the layers below.
+const LAYERS: [&str; 6] = ["transport", "engine", "actors", "elastic", "examples", "chaos-tests"];
 
 struct Crate {
     /// Relative to the workspace.
@@ -147,7 +145,7 @@ fn hub_depends_on_neither_the_control_plane_nor_the_transport() {
 #[test]
 fn examples_use_no_internal_crate() {
     let Workspace(crates) = Workspace::load();
-    let public = ["dcp", "engine", "job", "transport", "worker"];
+    let public = ["dcp", "engine", "job-types", "transport", "worker"];
     for (name, package) in
         crates.iter().filter(|(_, package)| package.folder.starts_with("examples"))
     {

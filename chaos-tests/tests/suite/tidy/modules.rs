@@ -9,7 +9,7 @@ use std::{
 use super::{collect, root};
 
 const AGENT: &str = "actors/src/agent";
-const PLANNER: &str = "elastic/job/src/planner";
+const PLANNER: &str = "actors/job/src/planner";
 
 #[test]
 fn the_agent_has_at_most_ten_entries() {
@@ -71,29 +71,17 @@ fn the_planner_is_the_stack_that_its_documentation_lists() {
     assert!(unseen.is_empty(), "mod.rs lists files that do not exist: {unseen:?}");
 }
 
-/// An `Ext` type extends a released type that cannot grow. The product runs on types that can.
+/// Rust items change freely, so none needs a twin, a second path or a warning. The patterns are
+/// halved, so that a search does not find them here.
 #[test]
-fn only_compatibility_files_define_or_use_ext_types() {
-    let files: Vec<_> =
-        ["actors", "elastic", "engine", "transport"].into_iter().flat_map(sources).collect();
-    let mut ours = BTreeSet::new();
-    for (_, code) in &files {
-        for pair in words(code).windows(2) {
-            if matches!(pair[0], "struct" | "enum" | "trait" | "type") && pair[1].ends_with("Ext") {
-                ours.insert(pair[1]);
-            }
-        }
-    }
-    let mut found = BTreeSet::new();
-    for (path, code) in &files {
-        if path.with_extension("").iter().any(|part| part == "compat") {
-            continue;
-        }
-        // Released paths are re-exports, and a foreign trait of the same name is only imported.
-        for statement in code.split(';') {
-            let names = words(statement).into_iter().take_while(|word| *word != "use");
-            for name in names.filter(|name| ours.contains(name)) {
-                found.insert(format!("{}: {name}", path.display()));
+fn no_item_is_kept_for_old_programs() {
+    let halves =
+        [("mod com", "pat"), ("mod uns", "table"), ("doc(hid", "den"), ("#[depre", "cated")];
+    let mut found = Vec::new();
+    for (path, code) in sources("") {
+        for pattern in halves.map(|(start, end)| format!("{start}{end}")) {
+            if code.split(&pattern).skip(1).any(|rest| !rest.starts_with(is_in_word)) {
+                found.push(format!("{}: {pattern}", path.display()));
             }
         }
     }
@@ -115,10 +103,6 @@ fn sources(folder: &str) -> Vec<(PathBuf, String)> {
 
 fn is_in_word(character: char) -> bool {
     character.is_alphanumeric() || character == '_'
-}
-
-fn words(code: &str) -> Vec<&str> {
-    code.split(|character| !is_in_word(character)).filter(|word| !word.is_empty()).collect()
 }
 
 /// The members of `crate::{parent}` that `code` names, in a module that is `depth` levels below it.

@@ -1,1 +1,0 @@
-// The public API of 0844922c, written by record.py. Do not edit.

@@ -1,1 +1,0 @@
-// The public API of 7d581d30, written by record.py. Do not edit.
