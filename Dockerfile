@@ -20,8 +20,9 @@ RUN apt-get update \
     && useradd --create-home --uid 1000 elastic
 COPY --from=build /src/dist /opt/dist
 ARG PACKAGES=
+# The wheel has the engine's bindings for this torch. The image has no compiler to build others.
 RUN python3 -m venv /opt/elastic \
-    && /opt/elastic/bin/pip install --no-cache-dir "$(echo /opt/dist/*.whl)[engine]" $PACKAGES \
+    && /opt/elastic/bin/pip install --no-cache-dir /opt/dist/*.whl "torch==2.11.*" $PACKAGES \
     && ln -s /opt/elastic/bin/elastic /usr/local/bin/
 ENV PATH=/opt/elastic/bin:$PATH
 # GKE mounts the driver here.

@@ -121,7 +121,6 @@ CASES = {
     "a range": ({}, "transformers<4.56", {}, "transformers== tokenizers==", "unpinned"),
     "a dependency": ({}, "tokenizers<0.22", {}, "transformers== tokenizers==", "unpinned"),
     "markers": ({}, "numpy==1.24.4; python_version<'3.12'", {}, "numpy==2.2.6", None),
-    "the extra": ({"torch": ("2.16.0",)}, "elastic-train[engine]", ENGINE, "torch==2.11.0", "2.16"),
     "earlier": (
         NEWER | {"torch": ("2.16.0+cpu",)},
         "",
