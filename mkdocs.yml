@@ -43,15 +43,7 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
-# A script, and the pages that only point to a page that has moved.
-exclude_docs: |
-  /plot_loss.py
-  /clusters.md
-  /configuration.md
-  /monitoring.md
-  /protocol.md
-  /python.md
-  /trainer.md
+exclude_docs: /plot_loss.py
 
 nav:
   - Start:

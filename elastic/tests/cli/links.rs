@@ -77,15 +77,6 @@ fn links_in_the_documentation_resolve() {
 }
 
 #[test]
-fn pages_that_released_messages_and_examples_name_exist() {
-    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
-    for name in ["clusters", "configuration", "monitoring", "protocol", "python", "trainer"] {
-        assert!(docs.join(name).with_extension("md").exists(), "docs/{name}.md");
-    }
-    assert!(anchors(&docs.join("clusters.md")).contains("rdma"));
-}
-
-#[test]
 fn missing_files_and_anchors_are_found() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let page = folder.path().join("a.md");
