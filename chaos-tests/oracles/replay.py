@@ -85,8 +85,10 @@ class Tokens:
             if len(header) < 64 or header[:8] != b"ELASTOK1":
                 raise ValueError(f"{path} is not a token file")
             version, self.width, _, count = struct.unpack("<IIQQ", header[8:32])
-            if version != 1:
-                raise ValueError(f"{path} has version {version}, expected 1")
+            if version == 2:  # Examples, with their sequence length in place of the width.
+                self.width = 4
+            elif version != 1:
+                raise ValueError(f"{path} has version {version}, expected 1 or 2")
             self.starts.append(self.starts[-1] + count)
             identity.update(header[32:])
         self.count, self.identity = self.starts[-1], identity.digest()

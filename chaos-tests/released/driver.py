@@ -63,11 +63,16 @@ class Elastic:
 
     def __call__(self, *arguments: str, program: str = "elastic", or_code: int = 0) -> str:
         """The standard output of a command that must succeed."""
+        return self.succeed(*arguments, program=program, or_code=or_code).stdout
+
+    def succeed(
+        self, *arguments: str, program: str = "elastic", or_code: int = 0
+    ) -> subprocess.CompletedProcess[str]:
         done = self.run(*arguments, program=program)
         if done.returncode not in (0, or_code):
             said = done.stdout + done.stderr
             raise RuntimeError(f"{done.args} exited with {done.returncode}:\n{said}")
-        return done.stdout
+        return done
 
     @contextlib.contextmanager
     def start(self, *arguments: str, stdout: Any = sys.stderr) -> Iterator[subprocess.Popen[str]]:
@@ -148,8 +153,9 @@ class Elastic:
         return ["run", str(HERE / "job.toml"), *standalone(nodes, spares)]
 
     def train(self, *arguments: str) -> dict[str, str]:
-        """Trains a job to its end and returns its digests."""
-        self(*arguments, "--summary=summary.json")
+        """Trains a job to its end and returns its digests. Leaves its notes in `stderr.txt`."""
+        done = self.succeed(*arguments, "--summary=summary.json")
+        (self.folder / "stderr.txt").write_text(done.stderr)
         summary = self.read("summary.json")
         return {key: summary[key] for key in ("weights_sha256", "state_sha256", "loss_sha256")}
 

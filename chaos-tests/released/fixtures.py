@@ -89,7 +89,8 @@ def check_digests(elastic: Elastic, names: list[str]) -> None:
         records = json.loads((release / "digests.json").read_text())
         recorded = here if here in records else next(iter(records))
         own = [name for name in names if jobs.recorded_by(name) == release.name]
-        if changed := [it for it in own if jobs.digests(elastic, it) != records[recorded][it]]:
+        changed = [it for it in own if jobs.digests(elastic, it) != records[recorded][it]]
+        if changed := [it for it in changed if it not in jobs.ROUND_DIFFERENTLY]:
             facts = {"release": release.name, "recorded": recorded, "machine": here}
             sys.exit(ADVICE.format(names=", ".join(changed), **facts))
 

@@ -69,7 +69,7 @@ LORA = """finetune model --data=alpaca.json --out_dir=outputs --lora_r=2 --lora_
     --precision=32-true --train.max_steps=40 --train.global_batch_size=2 --train.save_interval=5
     --train.learning_rate=3e-3 --train.lr_warmup_steps=2 --data.val_split_fraction=0.2
     --elastic.device=cpu --training.dataset_cache_folder=cache"""
-# With these keys, the two values of `job.revision` give different digests.
+# With these keys, the digests show whether the padding is skipped.
 PADDED = """--model.dim=16 --sft.prompt_style=alpaca --training.seq_len=256
     --training.local_batch_size=4 --training.global_batch_size=12
     --training.mixed_precision_reduce=float32"""
@@ -143,6 +143,8 @@ STOPPED = {
     "0844922c-best": Stopped(HERE / "0844922c/best.tar.gz", [*BEST.split(), RUINOUS]),
 }
 NAMES = [*LAYOUTS, *STOPPED]
+# These were recorded with their padding computed, so they now end with other digests.
+ROUND_DIFFERENTLY = {"27db1be-lora"}
 # An exclusion ends when the node runs on another machine.
 SAME_MACHINE = {"ELASTIC_MACHINE_ID": "recorded"}
 

@@ -18,9 +18,8 @@ pub use transport::collective::Reduction;
 
 use crate::{
     Device,
-    model::{self, Boundary, MicroBatch, Shape, registry},
+    model::{self, Boundary, Chain, MicroBatch, Shape, registry},
     optimizer::{LossScale, Schedule, schedule},
-    revision::Revision,
 };
 
 pub use crate::optimizer::schedule::Decay;
@@ -113,9 +112,6 @@ pub struct Options {
     pub batch_sizes: Vec<(u64, u64)>,
     /// Steps in order, each with the weights of the mixture's datasets from then on.
     pub mixtures: Vec<(u64, Vec<f64>)>,
-    /// It changes the rounding, so all ranks need the same value.
-    #[doc(hidden)]
-    pub revision: Revision,
 }
 
 /// AdamW (arXiv 1711.05101), Adam (arXiv 1412.6980) or SGD.
@@ -273,26 +269,22 @@ impl Config {
     }
 
     /// A micro-batch out of its samples.
-    pub(crate) fn tokens(
-        &self,
-        ids: &[i64],
-        options: &Options,
-    ) -> Result<MicroBatch, model::Error> {
-        let (ids, time) = self.rows(ids, options);
+    pub(crate) fn tokens(&self, ids: &[i64], model: &Chain) -> Result<MicroBatch, model::Error> {
+        let (ids, time) = self.rows(ids, model);
         let documents = self.training.documents;
         let batch = MicroBatch::of_tokens(&ids, time, self.model.vocab_size, documents)?;
         batch.on(self.device.torch())
     }
 
     /// The rows that are computed for these samples, and their length without the last target.
-    pub(crate) fn rows<'a>(&self, ids: &'a [i64], options: &Options) -> (Cow<'a, [i64]>, usize) {
+    pub(crate) fn rows<'a>(&self, ids: &'a [i64], model: &Chain) -> (Cow<'a, [i64]>, usize) {
         let Training { seq_len, local_batch_size, .. } = self.training;
         let mesh = &self.parallelism.mesh;
-        let groups = expert_batches(&options.extensions, mesh.tensor as usize);
+        let groups = expert_batches(model.extensions(), mesh.tensor as usize);
         let team = mesh.team() as usize;
         let context = mesh.context as usize;
         let compaction = Compaction::new(seq_len, local_batch_size, groups, team, context);
-        let compact = (options.revision >= Revision::Second).then(|| compaction.apply(ids));
+        let compact = model.skips_padding.then(|| compaction.apply(ids));
         compact.flatten().map_or((ids.into(), seq_len), |(rows, time)| (rows.into(), time))
     }
 

@@ -20,7 +20,6 @@ mod params;
 mod quantize;
 pub mod random;
 mod resilience;
-mod revision;
 mod state;
 mod train;
 pub mod tree;

@@ -17,7 +17,6 @@ pub use crate::{
     model::unit::flash::wide::wide_attention_falls_back,
     parallel::fsdp::rounds::{all_reduce_in_one_hop, keep_weights_gathered, recompute_activations},
     resilience::integrity::flip_gradient_bits,
-    revision::Revision,
     state::cursor::last_loss,
 };
 

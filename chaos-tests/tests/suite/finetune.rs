@@ -152,7 +152,7 @@ fn campaign_traj_1_gemma_with_a_batch_of_examples_survives_a_kill_and_peft_gives
 
 /// With one long record, and with more than one sequence in a micro-batch.
 #[test]
-fn traj_1_a_job_keeps_its_revision_through_a_kill_a_restart_and_a_rollback() {
+fn traj_1_skipped_padding_keeps_its_bits_through_a_kill_a_restart_and_a_rollback() {
     let user = User::new(0);
     let record = |n: usize| {
         let output = "word ".repeat(if n == 7 { 60 } else { 1 + n % 9 });
@@ -172,14 +172,10 @@ fn traj_1_a_job_keeps_its_revision_through_a_kill_a_restart_and_a_rollback() {
     user.train_through_a_kill(&format!("{line} --training.steps=6 --standalone=2 --min-nodes=2"));
     assert_eq!(user.result(), compact);
 
-    train(0, "--training.steps=6 --dump-folder=old --job.revision=1");
-    let padded = user.result();
-    assert_ne!(padded, compact);
-    train(0, "--training.steps=4 --dump-folder=old --fresh --checkpoint.load_step=2");
-    let said = train(2, "--training.steps=6 --dump-folder=old --job.revision=2");
-    assert!(said.contains("job.revision is 2") && said.contains("--job.reconfigure"), "{said}");
-    train(0, "--training.steps=6 --dump-folder=old");
-    assert_eq!(user.result(), padded);
+    train(0, "--training.steps=4 --dump-folder=new --fresh --checkpoint.load_step=2");
+    let said = train(0, "--training.steps=6 --dump-folder=new --job.revision=1");
+    assert!(said.contains("job.revision (") && !said.contains("slower kernels"), "{said}");
+    assert_eq!(user.result(), compact);
 }
 
 #[test]
@@ -310,6 +306,22 @@ fn a_stored_job_resumes_on_the_examples_that_it_began_with() {
     assert!(!is_as_before("--fresh") && !is_as_before("--training.dataset_reader 2"));
     user.remove("outputs/checkpoint/ledger");
     assert!(is_as_before(""), "a checkpoint without its ledger");
+}
+
+/// The same job, which computed its padding.
+#[test]
+fn a_stored_job_of_the_first_arithmetic_continues_with_a_note() {
+    let user = User::new(0);
+    let branch = "--dump-folder branch --checkpoint.no_initial_load_model_only \
+                  --checkpoint.initial_load_path outputs/checkpoint/step-2";
+    for flags in ["--job.revision 1", branch, "--fresh --checkpoint.load_step 2"] {
+        user.unpack("27db1be/chats.tar.gz");
+        let said =
+            user.train(0, &format!("run job.toml --standalone 1 --training.steps 3 {flags}"));
+        assert_eq!(said.matches("this job began with slower kernels").count(), 1, "{said}");
+        assert_eq!(user.result().0, 3, "{said}");
+        user.remove("outputs");
+    }
 }
 
 /// Each job has trained for two steps, with a template that closes a conversation, and on a table

@@ -40,8 +40,8 @@ fn check(action: &str) -> Command {
     python
 }
 
-/// Trains a stopped job from step `from` to its recorded digests at step `to`. Returns its folder,
-/// and the era in which it resumed.
+/// Trains a stopped job from step `from` to step `to`, where it must have its recorded digests
+/// unless `jobs.py` exempts it. Returns its folder, and the era in which it resumed.
 #[track_caller]
 fn resume(name: &str, micro_batches: u32, from: u64, to: u64) -> (TempDir, Option<u64>) {
     let folder = tempfile::tempdir().expect("a folder");
@@ -61,7 +61,18 @@ fn resume(name: &str, micro_batches: u32, from: u64, to: u64) -> (TempDir, Optio
 fn replay(folder: &TempDir, steps: u64) {
     let mut python = Command::new("python3");
     python.arg(fixture("../oracles/replay.py")).current_dir(folder);
+    // Raw files are prepared again, in another place than the job has recorded.
+    let prepared = fs::read_dir(folder.path().join("cache/prepared")).into_iter().flatten();
+    let mut files = prepared.map(|entry| entry.unwrap().path().join("train.tok"));
+    if let Some(tokens) = files.find(|path| path.exists()) {
+        python.arg("--tokens").arg(tokens);
+    }
     stdout(python.args(["outputs", &format!("--final-step={steps}")]));
+}
+
+/// Whether the resumed job was told that the engine's arithmetic has changed.
+fn has_rounding_note(folder: &TempDir) -> bool {
+    read(folder.path().join("stderr.txt")).contains("note: this job began with slower kernels")
 }
 
 #[test]
@@ -85,7 +96,9 @@ fn a_stopped_sharded_job_with_a_sharded_dataset_resumes() {
 
 #[test]
 fn a_stopped_lora_job_resumes_from_its_base_folder() {
-    resume("27db1be-lora", 2, 7, 40);
+    let (folder, _) = resume("27db1be-lora", 2, 7, 40);
+    assert!(has_rounding_note(&folder));
+    replay(&folder, 40);
 }
 
 #[test]
@@ -155,7 +168,7 @@ fn a_stopped_job_in_a_bucket_repeats_neither_of_its_two_rollbacks() {
 /// The job trains on example batches. Its caches are gone, and the dataset has a newer commit. Its
 /// Raft log has a failed health check, broken connections, pauses, and crashes that exclude n3.
 #[track_caller]
-fn resume_sft(name: &str, stopped_at: u64) {
+fn resume_sft(name: &str, stopped_at: u64) -> TempDir {
     let (folder, era) = resume(name, 3, stopped_at, 70);
     assert_eq!(era, Some(0));
     let history = History::read(&folder.path().join("outputs"));
@@ -164,23 +177,25 @@ fn resume_sft(name: &str, stopped_at: u64) {
     assert_eq!(last_plan["mesh"].as_array().map(Vec::len), Some(2), "{last_plan}");
     // One followed the health check, and one `elastic readmit`. Both came before the stop.
     assert_eq!(history.of("node_readmitted").count(), 2);
+    replay(&folder, 70);
+    folder
 }
 
 #[test]
 fn a_stopped_sft_job_keeps_its_hub_commit_and_its_exclusion() {
-    resume_sft("f358a09f-sft", 29);
+    assert!(has_rounding_note(&resume_sft("f358a09f-sft", 29)));
 }
 
 /// The same job, whose checkpoint folder now holds its record too.
 #[test]
 fn a_stopped_sft_job_with_a_record_keeps_its_hub_commit_and_its_exclusion() {
-    resume_sft("f820014b-sft", 46);
+    assert!(has_rounding_note(&resume_sft("f820014b-sft", 46)));
 }
 
-/// A wider model, whose digests depend on `job.revision`.
+/// A wider model, whose digests show that its padding is skipped.
 #[test]
 fn a_stopped_sft_job_of_revision_2_keeps_its_arithmetic() {
-    resume_sft("19da8548-sft", 36);
+    assert!(!has_rounding_note(&resume_sft("19da8548-sft", 36)));
 }
 
 /// Its Raft log has a retreat from replicas to shards, and its checkpoint has no frozen weights.

@@ -24,7 +24,6 @@ impl Key {
                 Rule::Initial
             }
             ("checkpoint", name) if name.starts_with("initial_load_") => Rule::Initial,
-            ("job", "revision") => Rule::Reconfigure,
             _ if self.scope != Scope::Identity => Rule::Free,
             ("model", "converters") => Rule::Reconfigure,
             ("lora", "r" | "alpha" | "target_modules" | "trainable_token_indices") => Rule::Fixed,
@@ -42,8 +41,7 @@ impl Config {
     pub fn over(&self, job: &Self, applies: impl Fn(&Key) -> bool) -> Self {
         let (mut wanted, default) = (self.clone(), Self::default());
         for key in KEYS.iter().filter(|key| key.scope == Scope::Job) {
-            let may_omit = key.rule() == Rule::Initial || key.full_name() == "job.revision";
-            let left_out = may_omit && (key.get)(self) == (key.get)(&default);
+            let left_out = key.rule() == Rule::Initial && (key.get)(self) == (key.get)(&default);
             if left_out || !applies(key) {
                 (key.set)(&mut wanted, &(key.get)(job));
             }

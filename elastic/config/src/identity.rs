@@ -92,7 +92,6 @@ impl Config {
             ("lr_scheduler", "total_steps") => {
                 Value::Integer(i64::try_from(self.schedule_steps()).unwrap_or(i64::MAX))
             }
-            ("job", "revision") => Value::Integer(self.revision().into()),
             _ => (key.get)(self),
         }
     }

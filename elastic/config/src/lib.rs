@@ -51,6 +51,7 @@ mod skips;
 mod source;
 mod start;
 pub mod startup;
+mod stored;
 #[cfg(test)]
 mod tests;
 mod torchtitan;

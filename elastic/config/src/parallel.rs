@@ -1,6 +1,7 @@
 //! From the keys of the section `parallelism` to what is asked of the mesh.
 
 use anyhow::Result;
+use datasets::unstable::Compaction;
 use job::{
     estimate::Estimator,
     mesh::{Mesh, Parallel},
@@ -24,6 +25,19 @@ impl Config {
             ShardingMode::Zero2 => Sharding::Zero2,
             ShardingMode::Zero3 | ShardingMode::Hybrid => Sharding::Zero3,
         }
+    }
+
+    /// How the engine removes the padding from micro-batches of examples, if the model lets it.
+    #[must_use]
+    pub fn compaction(&self) -> Option<Compaction> {
+        self.footprint().is_ok_and(|model| model.facts.context_parallel).then(|| {
+            let seq_len = self.training.seq_len as usize;
+            let sequences = self.micro_batch_size() as usize;
+            let expert_groups = self.expert_batches() as usize;
+            let ranks_per_stage = self.parallel().team() as usize;
+            let context_degree = self.parallelism.context_parallel_degree as usize;
+            Compaction::new(seq_len, sequences, expert_groups, ranks_per_stage, context_degree)
+        })
     }
 
     /// The order of a pipeline's passes.

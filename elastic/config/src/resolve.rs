@@ -9,7 +9,7 @@ use super::schema::{Config, Key, SECTIONS};
 use super::source::{Assignment, nearest};
 use super::torchtitan::{self, Verdict};
 use super::value::{Allowed, Kind, Value};
-use super::{check, schema, startup::Folders, trainer_script::Fallback};
+use super::{check, schema, startup::Folders, stored, trainer_script::Fallback};
 
 /// Other names of keys.
 const ALIASES: &[(&str, &str)] = &[("debug.seed", "training.seed")];
@@ -118,6 +118,10 @@ pub(super) fn assign_all(layers: &[Vec<Assignment>]) -> Result<Resolved, ConfigE
 fn assign(resolved: &mut Resolved, name: &str, given: &Assignment) -> Result<(), ConfigError> {
     if given.value == Value::Unset && SWITCHES.iter().any(|(section, _)| *section == name) {
         resolved.empty_sections.push(name.to_owned());
+        return Ok(());
+    }
+    if name == stored::REVISION {
+        resolved.notes.push(format!("{name} (all jobs have the same arithmetic)"));
         return Ok(());
     }
     let Some(key) = Key::find(name) else { return elsewhere(resolved, given) };

@@ -131,9 +131,6 @@ schema! {
         /// Let a restart change the dataset, or settings that affect the results, such as the
         /// learning rate and the batch size.
         reconfigure: bool = false, Anything, Node;
-        /// Version of the engine's arithmetic. If unset, the one that the job began with, or 2 for
-        /// a new job.
-        revision: Option<u32> = None, Integers(1, 2), Job later;
         /// Python script that calls elastic.fit. `elastic run train.py` sets it.
         script: Option<String> = None, NonEmpty, Node;
         /// Arguments of the script, quoted as in a shell. `elastic run train.py -- ARGS` sets it.

@@ -81,8 +81,7 @@ pub fn fold_arguments(mut arguments: Vec<String>) -> Vec<String> {
 pub fn applies_to_scripts(key: &Key) -> bool {
     let among = |names: &str| names.split(' ').any(|name| name == key.name);
     match key.section {
-        "job" => !among("revision"),
-        "validation" | "metrics" | "comm" => true,
+        "job" | "validation" | "metrics" | "comm" => true,
         "elastic" => !among("compute_threads worker_bin"),
         "parallelism" => SHARDING_KEYS.contains(&key.full_name().as_str()),
         "training" => among(

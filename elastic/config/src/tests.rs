@@ -458,6 +458,29 @@ fn values_of_the_first_release_are_still_read_and_written() {
 const PINNED: &str = "ff857efa9e886e2459b0be4003e388de0a015b52a6ee77cc84df552cc3ff6cdc";
 
 #[test]
+fn a_file_or_a_flag_with_a_revision_gives_the_same_job_and_a_note() {
+    for (text, arguments) in [("job.revision = 1", &[][..]), ("", &["--job.revision", "2"][..])] {
+        let Resolved { config, notes, .. } = from(text, arguments).expect("accepted");
+        assert_eq!(config, Config::default());
+        assert!(notes[0].contains("no effect:\n  job.revision"), "{notes:?}");
+    }
+}
+
+#[test]
+fn a_stored_configuration_opens_and_tells_its_arithmetic() {
+    let new = serde_json::to_string(&Config::default()).expect("JSON");
+    for (stored, is_first) in [
+        (r#"{"job": {"script": null}}"#, true),
+        (r#"{"job": {"revision": 1}}"#, true),
+        (r#"{"job": {"revision": 2}}"#, false),
+        (new.as_str(), false),
+    ] {
+        assert_eq!(serde_json::from_str::<Config>(stored).ok(), Some(Config::default()));
+        assert_eq!(stored::has_first_arithmetic(stored), is_first, "{stored}");
+    }
+}
+
+#[test]
 fn a_joiner_takes_the_jobs_keys_and_keeps_its_own() {
     let job = Config::load(None, &["--training.seed=7".into(), "--job.dump_folder=theirs".into()])
         .expect("valid");

@@ -124,7 +124,6 @@ SAME_RESULT = {
     (2, "model.sliding_layers", "1"): "the window is longer than a sequence",
     (5, "model.padding_idx", "32"): "LoRA freezes the embedding",
     (5, "sft.prompt_style", "alpaca"): "without a chat template, auto is alpaca",
-    **{(job, "job.revision", "2"): "a new job has it anyway" for job in range(len(JOBS))},
 }
 
 

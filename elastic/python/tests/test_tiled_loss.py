@@ -192,8 +192,8 @@ def test_tiles_give_the_gradients_of_token_rows(kind):
     assert_tiles_match(adapter={"target_modules": ["q_proj"], "trainable_token_indices": rows})
 
 
-@pytest.mark.parametrize("stored, copies", [(None, False), ("rows", False), ("true", True)])
-def test_token_rows_copy_the_head_only_in_a_job_that_began_so(stored, copies, monkeypatch):
+@pytest.mark.parametrize("stored", [None, "rows", "true"])
+def test_token_rows_never_copy_the_head_and_a_job_that_began_so_is_told(stored, monkeypatch):
     from _elastic import launch
     from elastic._hf.tiled_loss import tile_loss
 
@@ -207,7 +207,8 @@ def test_token_rows_copy_the_head_only_in_a_job_that_began_so(stored, copies, mo
     with torch.profiler.profile(record_shapes=True) as profile:
         trainer.model(torch.tensor([[40, 41]])).logits.sum().backward()
     made = [it for it in profile.events() if it.name == "aten::index_copy"]
-    assert any(it.input_shapes[0][0] == 264 for it in made) == copies != run.splices_rows
+    assert run.splices_rows and not any(it.input_shapes[0][0] == 264 for it in made)
+    assert ("rounds differently" in run.stderr.getvalue()) == (stored == "true")
 
 
 def records_tiles(folder):

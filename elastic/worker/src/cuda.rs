@@ -9,9 +9,6 @@ use engine::{Device, unstable::catch_out_of_memory};
 use job::unstable::gpus::{KernelCheck, Verdict};
 use transport::collective::{Gpu, Libraries, NCCL_ENVIRONMENT, unstable::nccl_defaults};
 
-/// The workspace of cuBLAS in revision 1, on which its choice of kernels may depend. libtorch needs
-/// no setting to be deterministic, and parses this one for every matmul, which takes over 100 us.
-const FIRST_WORKSPACE: (&str, &str) = ("CUBLAS_WORKSPACE_CONFIG", ":4096:8");
 /// With fixed segments, long sequences fragment libtorch's cache until a job that fits fails.
 /// libtorch prefers `PYTORCH_CUDA_ALLOC_CONF`, so a user's setting wins under either name.
 const ALLOCATOR: (&str, &str) = ("PYTORCH_ALLOC_CONF", "expandable_segments:True");
@@ -118,16 +115,6 @@ pub(crate) fn prepare() {
     let unset = [ALLOCATOR].iter().filter(|(name, _)| std::env::var_os(name).is_none());
     for (name, value) in NCCL_ENVIRONMENT.iter().chain(unset).chain(&nccl_defaults()) {
         // SAFETY: nobody reads the environment meanwhile, for there is one thread.
-        unsafe { std::env::set_var(name, value) };
-    }
-}
-
-/// Gives cuBLAS the workspace that the job began with. To be called before CUDA is loaded.
-pub(crate) fn keep_workspace(config: &Config) {
-    let (name, value) = FIRST_WORKSPACE;
-    if config.revision() == 1 && std::env::var_os(name).is_none() {
-        // SAFETY: no thread of CUDA, NCCL or libtorch exists yet. The worker's other threads wait
-        // for the trainer, and read the environment only through `std::env`, which takes a lock.
         unsafe { std::env::set_var(name, value) };
     }
 }

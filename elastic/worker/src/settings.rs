@@ -18,7 +18,6 @@ use engine::config::{
 use engine::{
     Device,
     model::{Boundary, Shape, registry},
-    unstable::Revision,
 };
 
 /// The shape of the model, which may be one that this program brings along.
@@ -108,7 +107,6 @@ pub(crate) fn options(config: &Config, checkpoints: Option<&Path>) -> Result<Opt
     options.base_weights = checkpoints.and_then(|folder| config.base_weights(folder));
     options.reduction = reduction(config);
     options.schedule_start = config.lr_scheduler.start_step;
-    options.revision = if config.revision() > 1 { Revision::Second } else { Revision::First };
     options.bfloat16_sums = config.sums_in_bfloat16();
     options.padding_idx = config.model.padding_idx.map(i64::from);
     options.cpu_offload = config.training.enable_cpu_offload;

@@ -129,7 +129,6 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings)> {
     let config: Config = serde_json::from_str(&start.config)
         .context("the job's configuration does not fit this worker")?;
     out_of_memory::silence_panics();
-    cuda::keep_workspace(&config);
     config.check_memory(start.spec.min_nodes, 1)?;
     config.check_encryption()?;
     let corpus = dataset::open(&config)?;
@@ -141,9 +140,9 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings)> {
     let has_tp = matches!(device, Device::Gpu(_)) && config.parallelism.tensor_parallel_degree > 1;
     arithmetic[0] ^= u8::from(has_tp && config.parallelism.enable_async_tensor_parallel);
     // So do the kernels that replace FlashAttention if it fails its check.
-    let (revision, shape) = (options(&config, None)?.revision, shape(&config)?);
+    let shape = shape(&config)?;
     let falls_back =
-        catch_out_of_memory(|| wide_attention_falls_back(device, dtype(&config), &shape, revision));
+        catch_out_of_memory(|| wide_attention_falls_back(device, dtype(&config), &shape));
     arithmetic[1] ^= u8::from(falls_back?);
     let settings = config.worker_settings(Digests { dataset: corpus.digest(), arithmetic })?;
     let folder = start.dump_folder.join("nodes").join(start.node.as_str()).join("ledger");

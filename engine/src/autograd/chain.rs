@@ -21,7 +21,6 @@ use crate::{
         unit::Notes,
         weights::{Weight, Weights},
     },
-    revision::Revision,
 };
 
 /// A model with its weights, which are views into memory of the caller.
@@ -45,7 +44,11 @@ pub struct Chain {
     extensions: Extensions,
     z_loss: f64,
     router_z_loss: f64,
-    revision: Revision,
+    /// See [`crate::model::Facts::context_parallel`]. Any other model would mix joined sequences.
+    pub(crate) skips_padding: bool,
+    /// Whether the head computes only the tokens in the loss. With more than one matrix, it may
+    /// attend to the others.
+    skips_unlabelled: bool,
     /// See [`crate::model::matmul::prefers_upcast`].
     pub(crate) upcasts: bool,
     /// See [`Options::async_tensor_parallel`].
@@ -115,7 +118,6 @@ impl Chain {
             padding_idx: options.padding_idx,
             z_loss: options.z_loss,
             router_z_loss: options.router_z_loss,
-            revision: options.revision,
             overlaps: options.async_tensor_parallel && config.device.torch().is_cuda(),
             expert_ranks: expert_batches(&extensions, lanes as usize),
             extensions,
@@ -132,6 +134,7 @@ impl Chain {
     ) -> Self {
         let outline = model.outline();
         let units = (0..).zip(outline.units());
+        let head_matrices = outline.head.iter().filter(|param| param.shape.len() > 1).count();
         Self {
             weights: units
                 .map(|(unit, declared)| Weights::unbound(unit, declared, Vec::new(), None))
@@ -141,7 +144,8 @@ impl Chain {
             padding_idx: None,
             z_loss: 0.0,
             router_z_loss: 0.0,
-            revision: Revision::First,
+            skips_padding: outline.facts.context_parallel,
+            skips_unlabelled: outline.facts.context_parallel && head_matrices == 1,
             extensions: Extensions::default(),
             expert_ranks: 1,
             upcasts: false,
@@ -346,7 +350,7 @@ impl Chain {
     ) -> Result<Tensor, Error> {
         let unit = self.unit(self.units() - 1, &batch.sequences, peers, notes)?;
         // Tensor-parallel ranks would hold unequal numbers of labels.
-        let skips = self.revision >= Revision::Second && peers.tensor.size() == 1;
+        let skips = self.skips_unlabelled && peers.tensor.size() == 1;
         let labelled = if skips { batch.labelled(x)? } else { None };
         let (x, mut targets) =
             labelled.unwrap_or_else(|| (x.shallow_clone(), batch.targets.shallow_clone()));
@@ -383,7 +387,6 @@ impl Chain {
             kind,
             padding_idx: self.padding_idx,
             router_z_loss: self.router_z_loss,
-            revision: self.revision,
             notes,
             widened,
             peaks: Default::default(),

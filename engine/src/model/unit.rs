@@ -24,7 +24,6 @@ use crate::{
         tensor::TIME,
     },
     quantize::float8,
-    revision::Revision,
 };
 
 /// A unit at work on one micro-batch. Parameters are named by their module: `wq` has
@@ -46,7 +45,6 @@ pub struct Unit<'a> {
     /// The token whose row gets no gradient from [`Self::embedding`].
     pub(crate) padding_idx: Option<i64>,
     pub(crate) router_z_loss: f64,
-    pub(crate) revision: Revision,
     pub(crate) notes: Notes<'a>,
     /// For each parameter, the float32 copy that [`Self::weight`] made of it.
     pub(crate) widened: Vec<OnceCell<Tensor>>,
@@ -337,10 +335,8 @@ impl Unit<'_> {
         }
         // Otherwise libtorch chooses the kernel, and prefers cuDNN's if it need not be deterministic.
         let needs_flash = lengths.is_some() || is_windowed || is_deterministic();
-        let uses_flash = needs_flash
-            && rotary.is_none()
-            && cap.is_none()
-            && flash::suits([query, key, value], self.revision)?;
+        let uses_flash =
+            needs_flash && rotary.is_none() && cap.is_none() && flash::suits([query, key, value])?;
         let mixed = match (self.peers.context.size(), lengths) {
             (1, lengths) if uses_flash => {
                 flash::attend([query, key, value], lengths, window, sinks)?
@@ -358,8 +354,7 @@ impl Unit<'_> {
                 Tensor::f_cat(&mixed.collect::<Result<Vec<_>, _>>()?, TIME)?
             }
             (_, lengths) => {
-                let has_blocks =
-                    uses_flash && window.is_none() && self.revision >= Revision::Second;
+                let has_blocks = uses_flash && window.is_none();
                 let documents =
                     lengths.and_then(|lengths| has_blocks.then_some(DocumentMask { lengths }));
                 let [query, key, value] = [query, key, value].map(|x| x.f_transpose(1, 2));

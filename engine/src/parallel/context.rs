@@ -26,7 +26,6 @@ use crate::{
     device::cuda::attention_kind,
     ffi::{cuda, link},
     model::{Error, batch::Sequences, fused::repeat_heads, unit::flash, windowed::Visible},
-    revision::Revision,
 };
 
 /// The dimension of the tokens in `[batch, heads, time, head_dim]`.
@@ -329,8 +328,9 @@ pub(crate) fn attention_backward(
     if let Some(cap) = cap {
         return Capped { cap, mask, causal }.backward(inputs);
     }
-    // Wide heads are not padded in any revision.
-    if mask.is_none() && flash::suits([query, key, value], Revision::First)? {
+    // Wide heads are not padded.
+    let is_narrow = query.size4()?.3 <= flash::wide::NARROW;
+    if mask.is_none() && is_narrow && flash::suits([query, key, value])? {
         return flash::backward(inputs, causal);
     }
     if attention_kind(query)? != query.kind() {

@@ -13,7 +13,7 @@ use tch::Tensor;
 use transport::collective::Pending;
 
 use super::groups::Comms;
-use crate::{Config, Error, Options, ffi, model};
+use crate::{Config, Error, ffi, model};
 
 /// Sends that may be under way, each with its tensor.
 const SENDS_IN_FLIGHT: usize = 4;
@@ -117,13 +117,8 @@ pub(crate) struct Boundary {
 
 impl Boundary {
     /// The boundary for the micro-batch with the tokens `ids`.
-    pub(crate) fn new(
-        ids: &[i64],
-        config: &Config,
-        options: &Options,
-        model: &model::Chain,
-    ) -> Self {
-        let (ids, time) = config.rows(ids, options);
+    pub(crate) fn new(ids: &[i64], config: &Config, model: &model::Chain) -> Self {
+        let (ids, time) = config.rows(ids, model);
         let sequence_shards = config.parallelism.mesh.team() as usize; // CP × TP
         let samples = ids.len() / (time + 1); // Each row ends with one more token, the last target.
         let (shape, kind) = model.boundary(samples, time / sequence_shards);

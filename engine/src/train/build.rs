@@ -44,8 +44,7 @@ pub(super) fn build(config: &Config, options: &Options) -> Result<Built, Error> 
     let layout = Arc::new(layout.with_balance_step(balance_step));
     check(config, options, &whole, &layout)?;
     // Tests FlashAttention on wide heads now. Attention looks up the cached result.
-    let dtype = config.training.dtype;
-    wide_attention_falls_back(config.device, dtype, &config.model, options.revision)?;
+    wide_attention_falls_back(config.device, config.training.dtype, &config.model)?;
     let base = extensions.lora.as_ref().map(|lora| {
         Base::new(whole.parameters(), lora, config, tp_groups, options.base_weights.clone())
     });

@@ -55,8 +55,8 @@ impl Engine {
                 true => {
                     let ids = validation.batch(index)?.ids;
                     let model = self.state.compute.model();
-                    let boundary = Boundary::new(&ids, &config, &self.options, model);
-                    let batch = config.tokens(&ids, &self.options)?;
+                    let boundary = Boundary::new(&ids, &config, model);
+                    let batch = config.tokens(&ids, model)?;
                     let loss_divisor = 1.0;
                     Some((Pass::new(batch, loss_divisor, peers.clone())?, boundary))
                 }

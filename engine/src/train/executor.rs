@@ -19,7 +19,7 @@ use shards::exchange::Exchange;
 use super::grad_reduce::Reducer;
 use crate::{
     Error,
-    config::{Config, Options},
+    config::Config,
     data::{Ledger, batch::Batches},
     device::Flat,
     layout::Layout,
@@ -43,7 +43,6 @@ pub(super) struct Executor<'a> {
     /// What losses are divided by.
     pub(super) divisor: f64,
     pub(super) config: &'a Config,
-    pub(super) options: &'a Options,
     pub(super) layout: &'a Layout,
     pub(super) placement: &'a Placement,
     pub(super) state: &'a mut State,
@@ -152,7 +151,7 @@ impl Executor<'_> {
             // In a pipeline, a turn has one micro-batch.
             let boundary = |turn: u32| {
                 let batch = self.batches.micro_batch(self.step, turns[turn as usize][0], None)?;
-                Ok(Boundary::new(&batch.ids, self.config, self.options, self.state.compute.model()))
+                Ok(Boundary::new(&batch.ids, self.config, self.state.compute.model()))
             };
             let input = transfers.before(slot, boundary, &mut self.comms)?;
             match (passes.first_mut().zip(input), kind) {
@@ -195,7 +194,7 @@ impl Executor<'_> {
         let records_samples = self.comms.parallel.answers();
         let ledger = if records_samples { self.ledger.as_deref_mut() } else { None };
         let batch = self.batches.micro_batch(self.step, index, ledger)?;
-        let mut ids = self.config.tokens(&batch.ids, self.options)?;
+        let mut ids = self.config.tokens(&batch.ids, self.state.compute.model())?;
         ids.sequences.random =
             Some(Stream::micro_batch(self.config.training.seed, self.step.0, index));
         if records_samples {

@@ -432,7 +432,6 @@ impl Engine {
             step,
             divisor,
             config: &self.config,
-            options: &self.options,
             layout: &self.layout,
             placement: &self.placement,
             state: &mut self.state,

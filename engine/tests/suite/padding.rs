@@ -7,7 +7,6 @@ use engine::{
     Config, Options,
     config::{PipelineSchedule, Recompute, Sharding},
     model::{Error, Family, Model, Outline, Shape, Unit, registry},
-    unstable::Revision,
 };
 use job_types::{
     Step,
@@ -18,7 +17,7 @@ use sha2::{Digest, Sha256};
 use tch::Tensor;
 
 use crate::{
-    extensions::{self, cases, engines},
+    extensions::{self, cases, engines, is_close},
     loopback::mesh,
     resilience::{Layout, generation, train},
     support::{deadline, place, step, token},
@@ -30,6 +29,12 @@ const SEQUENCES: [&[usize]; 6] = [&[128], &[10], &[20, 6], &[12], &[40], &[8, 4,
 
 /// A job whose steps have all sequences, in three micro-batches.
 fn configure(folder: &Path, layout: Layout) -> Config {
+    configure_with(folder, layout, STARTS | MASKED)
+}
+
+/// `first` has the flags of each sequence's first token. Without [`STARTS`], the examples mean the
+/// same, but the engine keeps their padding.
+fn configure_with(folder: &Path, layout: Layout, first: u32) -> Config {
     let mut config = extensions::configure(folder, layout);
     config.training.seq_len = SEQ_LEN;
     let mut tokens = Vec::new();
@@ -46,6 +51,7 @@ fn configure(folder: &Path, layout: Layout) -> Config {
         tokens.resize((index + 1) * SEQ_LEN, MASKED);
     }
     tokens.push(STARTS | MASKED);
+    tokens.iter_mut().step_by(SEQ_LEN).for_each(|token| *token = (*token & !STARTS) | first);
     let bytes: Vec<u8> = tokens.iter().flat_map(|token| token.to_le_bytes()).collect();
     let header = Header {
         width: Width::Four,
@@ -60,10 +66,9 @@ fn configure(folder: &Path, layout: Layout) -> Config {
     config
 }
 
-fn options(extensions: &Extensions, revision: Revision) -> Options {
+fn options(extensions: &Extensions) -> Options {
     let mut options = Options::default();
     options.extensions = extensions.clone();
-    options.revision = revision;
     options.sdc_check_interval = 1;
     options
 }
@@ -85,12 +90,22 @@ fn results(config: &Config, options: &Options) -> Vec<f64> {
 /// The tokens of each pass through the embedding, and through the head.
 static COMPUTED: Mutex<[Vec<i64>; 2]> = Mutex::new([Vec::new(), Vec::new()]);
 
+/// A Llama, and a change of what it declares.
 #[derive(Debug)]
-struct Counting(Box<dyn Model>);
+struct Counting(Box<dyn Model>, fn(&mut Outline));
+
+impl Counting {
+    fn build(shape: &Shape, change: fn(&mut Outline)) -> Result<Box<dyn Model>, registry::Error> {
+        let llama = Shape { name: "llama3".into(), ..shape.clone() };
+        Ok(Box::new(Self(registry::build(&llama)?, change)))
+    }
+}
 
 impl Model for Counting {
     fn outline(&self) -> Outline {
-        self.0.outline()
+        let mut outline = self.0.outline();
+        self.1(&mut outline);
+        outline
     }
 
     fn embed(&self, unit: &Unit, ids: &Tensor) -> Result<Tensor, Error> {
@@ -109,22 +124,29 @@ impl Model for Counting {
 }
 
 #[test]
-fn blocks_compute_only_examples_and_the_head_only_labels() {
-    let build = |shape: &Shape| -> Result<Box<dyn Model>, registry::Error> {
-        let llama = Shape { name: "llama3".into(), ..shape.clone() };
-        Ok(Box::new(Counting(registry::build(&llama)?)))
-    };
-    registry::register(Family { name: "counting", flavors: &[], build });
+fn blocks_compute_only_examples_and_the_head_only_labels_if_the_model_allows_it() {
+    registry::register(Family {
+        name: "counting",
+        flavors: &[],
+        build: |shape| Counting::build(shape, |_| ()),
+    });
+    registry::register(Family {
+        name: "mixing",
+        flavors: &[],
+        build: |shape| Counting::build(shape, |outline| outline.facts.context_parallel = false),
+    });
     let folder = tempfile::tempdir().unwrap();
     let mut config = configure(folder.path(), (Sharding::Replicated, [1, 1, 1, 0], 1));
-    config.model.name = "counting".into();
-    let computed = |revision| {
-        results(&config, &options(&Extensions::default(), revision));
-        std::mem::take(&mut *COMPUTED.lock().unwrap())
+    let mut run = |name: &str| {
+        config.model.name = name.into();
+        let results = results(&config, &options(&Extensions::default()));
+        (results, std::mem::take(&mut *COMPUTED.lock().unwrap()))
     };
-    assert_eq!(computed(Revision::First), [[2 * SEQ_LEN as i64; 9]; 2]);
+    let (padded, computed) = run("mixing");
+    assert_eq!(computed, [[2 * SEQ_LEN as i64; 9]; 2]);
 
-    let [blocks, head] = computed(Revision::Second);
+    let (compact, [blocks, head]) = run("counting");
+    assert!(is_close(&padded, &compact, 1e-5), "{padded:?} {compact:?}");
     // Validation reads the sequences in order: 138, 38 and 56 tokens, of which half are labels.
     assert_eq!((&blocks[6..], &head[6..]), (&[144, 48, 64][..], &[80, 32, 32][..]));
     let tokens = SEQUENCES.concat().iter().sum::<usize>() as i64;
@@ -151,11 +173,11 @@ fn skipping_the_padding_changes_only_the_rounding() {
         (cases::llama4(), [1, 2], 1e-4),
         (cases::float8(Float8Recipe::Tensorwise, true), [1, 1], 2e-2),
     ] {
-        let config = configure(folder.path(), (Sharding::Zero3, [1, context, tensor, 0], 0));
-        let [padded, compact] = [Revision::First, Revision::Second]
-            .map(|revision| results(&config, &options(&extensions, revision)));
-        let is_close = |(one, other): (&f64, &f64)| (other / one - 1.0).abs() < tolerance;
-        assert!(padded.iter().zip(&compact).all(is_close), "{padded:?} {compact:?} {extensions:?}");
+        let [padded, compact] = [MASKED, STARTS | MASKED].map(|first| {
+            let layout = (Sharding::Zero3, [1, context, tensor, 0], 0);
+            results(&configure_with(folder.path(), layout, first), &options(&extensions))
+        });
+        assert!(is_close(&padded, &compact, tolerance), "{padded:?} {compact:?} {extensions:?}");
     }
 }
 
@@ -170,7 +192,7 @@ fn traj_1_examples_of_mixed_lengths_give_the_same_bits_on_every_mesh() {
         (&plain, (Sharding::Zero2, [2, 2, 1, 0], 4), PipelineSchedule::OneForwardOneBackward),
         (&experts, (Sharding::Zero3, [2, 1, 2, 0], 4), PipelineSchedule::GPipe),
     ] {
-        let options = options(extensions, Revision::Second);
+        let options = options(extensions);
         let [_, context, tensor, _] = layout.1;
         let team = (context * tensor) as usize;
         let smallest =

@@ -14,7 +14,7 @@ use hub::saved::step_of;
 use serde::Deserialize;
 
 use super::{Earlier, Note};
-use crate::{Config, impatience};
+use crate::{Config, impatience, stored};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Contents {
@@ -25,6 +25,7 @@ pub(super) struct Contents {
     /// Whether its ledger has checkpoints.
     pub(super) has_commits: bool,
     pub(super) job: Option<Config>,
+    pub(super) rounds_differently: bool,
     /// The checkpoint that a restart of the job resumes from.
     pub(super) resumes_at: Option<u64>,
     /// The names of its checkpoints by step.
@@ -80,12 +81,14 @@ impl Contents {
         let history = folder.history();
         let batches = history.as_ref().map(|records| batches(folder, records)).unwrap_or_default();
         let previous = actors::unstable::previous_job(folder);
+        let config = previous.as_ref().map(|job| job.config.as_str());
         Ok(Self {
             path: folder.root().to_owned(),
             is_bucket,
             is_used: !checkpoints.is_empty() || !history.is_ok_and(|records| records.is_empty()),
             has_commits: !commits.is_empty(),
-            job: previous.as_ref().and_then(|job| serde_json::from_str(&job.config).ok()),
+            job: config.and_then(|config| serde_json::from_str(config).ok()),
+            rounds_differently: config.is_some_and(stored::has_first_arithmetic),
             resumes_at: previous.and_then(|job| job.checkpoint).map(|step| step.0),
             checkpoints,
             batches,

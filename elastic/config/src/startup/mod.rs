@@ -9,7 +9,6 @@ mod batch;
 mod contents;
 mod note;
 mod position;
-mod revision;
 
 use std::{
     collections::BTreeMap,
@@ -47,6 +46,8 @@ pub enum Start {
 #[derive(Clone, Debug, Default)]
 pub struct Earlier {
     job: Option<Config>,
+    /// Whether that job began with other arithmetic than the engine has.
+    rounds_differently: bool,
     /// The checkpoint to load, followed by the fallbacks in case it is damaged.
     checkpoints: Vec<PathBuf>,
     /// The batch of that checkpoint's step.
@@ -93,6 +94,7 @@ impl Start {
         };
         Self::Resume(Earlier {
             job: Some(job.clone()),
+            rounds_differently: own.rounds_differently,
             skips: job.training.skip_batches.0.clone(),
             skipped: own.note.as_ref().map(|note| note.skipped).unwrap_or_default(),
             ..earlier
@@ -150,6 +152,7 @@ impl Start {
         let step = u64::try_from(config.checkpoint.load_step).ok();
         let mut earlier = Earlier {
             job: note.replaced_job().or_else(|| replaced.job.clone()),
+            rounds_differently: replaced.rounds_differently,
             checkpoints: vec![replaced.path.join(name)],
             recorded: step.and_then(|step| replaced.batches.get(&step).copied()),
             skips: config.training.skip_batches.0.clone(),
@@ -268,6 +271,13 @@ impl Start {
         self.earlier()?.job.as_ref()
     }
 
+    /// Whether that job began with other arithmetic than the engine has. The canary's step is too
+    /// small to show it.
+    #[must_use]
+    pub fn rounds_differently(&self) -> bool {
+        self.earlier().is_some_and(|earlier| earlier.rounds_differently)
+    }
+
     /// The checkpoint that is continued.
     #[must_use]
     pub fn checkpoint(&self) -> Option<&Path> {
@@ -376,6 +386,7 @@ fn branch(config: &Config, source: &Path) -> Earlier {
     let step = folder.step_of(&checkpoint);
     Earlier {
         recorded: step.and_then(|step| folder.batches.get(&step).copied()),
+        rounds_differently: step.is_some() && folder.rounds_differently,
         job: step.and(folder.job),
         checkpoints: vec![checkpoint],
         skips: config.training.skip_batches.0.clone(),

@@ -253,19 +253,11 @@ fn a_fine_tune_is_planned_by_its_examples() {
     // One step in eight waits for the long example.
     assert!(matches!(numbers[..], [113..=115, 126, 200..=230]), "{row}");
 
-    let attention =
-        |more: &str| number(&format!("--json {job} {more}"), "/estimated_step/parts/attention");
-    assert!(attention("--job.revision=1") > 4.0 * attention(""));
-
-    // Only from revision 2 on does the head skip the prompts.
-    let saves_matmuls = |revision: u32| {
-        let [masked, whole] = [true, false].map(|masks| {
-            let keys = format!("--job.revision={revision} --sft.mask_prompt={masks}");
-            number(&format!("--json {job} {keys}"), "/estimated_step/parts/matmuls")
-        });
-        masked < whole
-    };
-    assert_eq!([1, 2].map(saves_matmuls), [false, true]);
+    // The head skips the prompts.
+    let [masked, whole] = [true, false].map(|masks| {
+        number(&format!("--json {job} --sft.mask_prompt={masks}"), "/estimated_step/parts/matmuls")
+    });
+    assert!(masked < whole, "{masked} {whole}");
 }
 
 /// peft counts the same adapters. The blocks have 6.98 G weights, the rest 1.05 G.

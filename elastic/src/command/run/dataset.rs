@@ -215,10 +215,9 @@ fn prepare_examples(
     if TokenFile::open_split(path, Split::Train).is_err() {
         let tokenizer = example_tokenizer(config)?;
         let prompter = Prompter::new(config, &tokenizer)?;
-        let revised = choice.start.with_revision(config);
         folder = choice
             .prepare(config, |reader, leeway| {
-                examples::prepared(path, &revised, &tokenizer, &prompter, leeway, reader)
+                examples::prepared(path, config, &tokenizer, &prompter, leeway, reader)
             })
             .map_err(|error| ExitError::new(error.exit(), error))?;
     }

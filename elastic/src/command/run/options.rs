@@ -17,7 +17,6 @@ use job::NodeId;
 use super::{
     absolute,
     addresses::{DEFAULT_PORT, address, host_name, named, names_this_node},
-    dataset::has_own_reader,
     initial, node_folder, script,
 };
 use crate::{
@@ -33,11 +32,7 @@ use crate::{
 const ARGUMENTS: &str = "ELASTIC_SCRIPT_ARGUMENTS";
 
 pub(super) fn options(args: &RunArgs, resolved: &Resolved) -> Result<(Options, Option<Size>)> {
-    // Only the built-in engine needs the stored `job.revision`, so other jobs skip the slow bucket.
-    let mut config = match has_own_reader(&resolved.config) {
-        true => resolved.config.clone(),
-        false => resolved.start().with_revision(&resolved.config),
-    };
+    let mut config = resolved.config.clone();
     let listen = match &args.listen {
         Some(text) => address(text, "--listen")?,
         None => SocketAddr::from(([0, 0, 0, 0], DEFAULT_PORT)),

@@ -181,9 +181,9 @@ fn read_local(resolved: &mut Resolved, standalone: Option<u32>, bytes: u64) -> R
     let corpus = dataset::open(&resolved.config).ok();
     let mut preview = Preview { corpus, is_exact: sampling.is_none(), ..Preview::default() };
     if resolved.config.sft.enable {
-        let config = resolved.start().with_revision(&resolved.config);
-        preview.lengths = Lengths::sample(&config).map(|lengths| lengths.with_sampling(sampling));
-        preview.held_out = Lengths::sample_held_out(&config, sampling);
+        let config = &resolved.config;
+        preview.lengths = Lengths::sample(config).map(|lengths| lengths.with_sampling(sampling));
+        preview.held_out = Lengths::sample_held_out(config, sampling);
     }
     Ok(preview)
 }

@@ -108,7 +108,15 @@ pub(super) fn prepare_data(args: &RunArgs, resolved: &mut Resolved) -> Result<()
         dataset::prepare(resolved, args.standalone)
     };
     announced("preparing the data", || is_awaited(args).then_some(folder), prepare)
-        .map_err(|error| machine_error(args, &resolved.config, error.report()))
+        .map_err(|error| machine_error(args, &resolved.config, error.report()))?;
+    let uses_engine = !dataset::has_own_reader(&resolved.config);
+    if role().prints_notes() && uses_engine && resolved.start().rounds_differently() {
+        console::err(
+            "elastic: note: this job began with slower kernels, which this release has replaced, \
+             so results may differ in rounding from an uninterrupted run",
+        );
+    }
+    Ok(())
 }
 
 /// Refuses `--fresh` before it moves the previous job aside.

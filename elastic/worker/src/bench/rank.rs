@@ -56,7 +56,6 @@ pub(super) fn run(arguments: &Arguments) -> Result<()> {
     engine::keep_memory();
     let &Arguments { ref config, rank, ranks, watch, resilient, snapshots, joins } = arguments;
     let config: Config = serde_json::from_str(config)?;
-    let config = config::Start::New.with_revision(&config);
     let (sharding, parallel) = (config.sharding(), config.parallel());
     let mesh = parallel.fit(sharding, ranks, config.micro_batches());
     let mesh = mesh.filter(|mesh| mesh.ranks() == ranks).with_context(|| {

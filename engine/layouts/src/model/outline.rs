@@ -90,7 +90,7 @@ pub struct Facts {
     /// written for it.
     pub divides: Vec<(String, usize)>,
     /// Whether ranks may share sequences: tokens learn of each other by the engine's
-    /// attention and positions alone.
+    /// attention and positions alone. Only then does fine-tuning skip the padding.
     pub context_parallel: bool,
     /// Longest sequence, where the parameters set one.
     pub max_seq_len: Option<usize>,

@@ -18,7 +18,6 @@ use crate::{
         windowed::{Visible, block as fused_attention},
     },
     parallel::{context::TOKENS, tensor::TIME},
-    revision::Revision,
 };
 
 /// In deterministic mode a longer document gets its own call, so that it can use all SMs.
@@ -27,11 +26,10 @@ const LONG_DOCUMENT: i64 = 16 * TILE;
 const MAX_DOCUMENTS: usize = 128;
 
 /// Whether FlashAttention takes these queries, keys and values, forward and backward.
-pub(crate) fn suits([query, key, value]: [&Tensor; 3], revision: Revision) -> Result<bool, Error> {
+pub(crate) fn suits([query, key, value]: [&Tensor; 3]) -> Result<bool, Error> {
     let Device::Cuda(index) = query.device() else { return Ok(false) };
     let width = query.size4()?.3;
-    let has_kernel = width <= wide::NARROW
-        || revision >= Revision::Second && wide::passed((query.device(), query.kind(), width));
+    let has_kernel = width <= wide::NARROW || wide::passed((query.device(), query.kind(), width));
     Ok(matches!(query.kind(), Kind::BFloat16 | Kind::Half)
         && width % 8 == 0
         && has_kernel

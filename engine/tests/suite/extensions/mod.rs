@@ -279,7 +279,7 @@ fn tensor_expert_and_context_parallelism_change_only_the_rounding() {
     }
 }
 
-fn is_close(one: &[f64], many: &[f64], tolerance: f64) -> bool {
+pub(crate) fn is_close(one: &[f64], many: &[f64], tolerance: f64) -> bool {
     one.iter().zip(many).all(|(one, many)| (many / one - 1.0).abs() < tolerance)
 }
 

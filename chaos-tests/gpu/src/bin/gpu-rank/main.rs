@@ -168,7 +168,6 @@ impl Rank {
         let mut options = engine::Options::default();
         options.extensions = extensions;
         options.reduction = self.reduction;
-        options.revision = engine::unstable::Revision::Second;
         options.async_tensor_parallel = self.async_tensor_parallel;
         options.cpu_offload = wanted.cpu_offload;
         options.pinned_staging = wanted.pinned_staging;

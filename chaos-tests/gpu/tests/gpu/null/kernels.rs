@@ -71,15 +71,6 @@ fn campaign_masked_attention_fills_every_gpu() {
 }
 
 #[test]
-#[ignore = "campaign: 2 jobs"]
-fn campaign_jobs_of_the_first_revision_keep_their_attention_kernels() {
-    let llama = Job::new(2, &format!("job.revision=1 {CP} {DOCUMENTS}"));
-    for log in [gemma_3(1, "job.revision=1"), llama].into_iter().flat_map(logs) {
-        assert!(!blocks(&log, EFFICIENT).is_empty());
-    }
-}
-
-#[test]
 #[ignore = "campaign: a failure that needs a faulty GPU"]
 fn campaign_kernels_that_fail_their_check_are_replaced() {
     let wrong = "Flash_bwd_kernel_traitsILi256 dequantize_nf4_f16";

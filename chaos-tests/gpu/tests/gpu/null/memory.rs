@@ -59,20 +59,16 @@ fn campaign_a_job_that_fits_only_without_nccl_is_refused() {
     }
 }
 
-/// `CUBLAS_WORKSPACE_CONFIG` slows every matmul down, but an older job's bits may depend on it.
+/// `CUBLAS_WORKSPACE_CONFIG` slows every matmul down.
 #[test]
-fn only_a_job_of_the_first_revision_sets_the_workspace_of_cublas() {
+fn cublas_has_its_default_workspace() {
     // libtorch's on an A100.
     const DEFAULT_WORKSPACE: u64 = 8320 << 10;
-    let has_default_workspace = |keys: &str| {
-        let job = Job::new(1, &format!("model.n_layers=1 {keys}"))
-            .with("NULL_CUDA_GPU", "A100")
-            .with("PYTORCH_NO_CUDA_MEMORY_CACHING", 1);
-        let logs = job.run().unwrap_or_else(|output| panic!("{output}"));
-        logs[0].contains(&format!("allocate libtorch {DEFAULT_WORKSPACE} "))
-    };
-    assert!(has_default_workspace(""));
-    assert!(!has_default_workspace("job.revision=1"));
+    let job = Job::new(1, "model.n_layers=1")
+        .with("NULL_CUDA_GPU", "A100")
+        .with("PYTORCH_NO_CUDA_MEMORY_CACHING", 1);
+    let logs = job.run().unwrap_or_else(|output| panic!("{output}"));
+    assert!(logs[0].contains(&format!("allocate libtorch {DEFAULT_WORKSPACE} ")));
 }
 
 /// A small Llama with heads of the usual width, and one micro-batch for each rank.

@@ -50,8 +50,9 @@ def tile_loss(trainer: Any, enable: bool | None) -> None:
             ) from reason
         warn(f"this model's loss holds the logits of all tokens, which takes more memory: {reason}")
         return
-    # That rounds differently too, so a job that began without it stays so.
-    splices_rows = recorded in (None, WITH_ROWS) and splice_rows(trainer.model)
+    splices_rows = splice_rows(trainer.model)
+    if splices_rows and recorded not in (None, WITH_ROWS):
+        warn("this job began with PEFT's copies of its token rows, so it now rounds differently")
     if run:
         run.tiles_loss, run.splices_rows = True, splices_rows
     install(trainer, transform)

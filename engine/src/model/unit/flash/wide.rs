@@ -14,11 +14,10 @@ use crate::{
     ffi::backward,
     model::{Error, Shape, windowed},
     random::Stream,
-    revision::Revision,
 };
 
 /// The widest heads for which no check is needed.
-pub(super) const NARROW: i64 = 192;
+pub(crate) const NARROW: i64 = 192;
 
 /// A device, a dtype and a head width.
 type Heads = (Device, Kind, i64);
@@ -33,13 +32,12 @@ pub fn wide_attention_falls_back(
     device: crate::Device,
     dtype: Dtype,
     shape: &Shape,
-    revision: Revision,
 ) -> Result<bool, Error> {
     let device @ Device::Cuda(index) = device.torch() else { return Ok(false) };
     let kind = dtype.kind();
     let width = shape.head_dim() as i64;
     let has_kernel = has_kernel(width, context(index)?.properties.capability);
-    if revision < Revision::Second || kind == Kind::Float || !has_kernel {
+    if kind == Kind::Float || !has_kernel {
         return Ok(false);
     }
     let heads = (device, kind, width);
