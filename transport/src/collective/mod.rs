@@ -12,7 +12,7 @@
 //! - GN-2: [`AbortHandle::abort`] ends a blocked call at once. An operation runs
 //!   in its calling thread alone, so once the call has returned nothing of the
 //!   old generation can touch a buffer; memory that ranks share is made for one
-//!   mesh, and a buffer in it ([`Communicator::allocate`]) goes with it (ME-1).
+//!   mesh, and goes with it (ME-1).
 //! - SEC-1: a peer proves that it holds the generation's key before anything is
 //!   allocated for it.
 //!
@@ -76,7 +76,7 @@ pub use nccl::{
     NCCL_ENVIRONMENT, NcclMesh, Pinned,
 };
 pub use overlap::Overlapped;
-pub use reduce::{counter::Counter, tree};
+pub use reduce::tree;
 pub use solo::Solo;
 
 /// For the other crates of this workspace. It may change in any release.

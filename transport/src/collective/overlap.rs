@@ -14,8 +14,7 @@ use job_types::Token;
 use job_types::shares::Shares;
 
 use super::{
-    Buffer, Communicator, Counter, Dtype, Error, Job, Partition, Reduce, View, ViewMut,
-    flight_recorder::add_blocked,
+    Communicator, Error, Job, Partition, Reduce, View, ViewMut, flight_recorder::add_blocked,
 };
 
 /// Jobs that wait behind the one under way; whoever gives one more waits too.
@@ -214,17 +213,6 @@ impl Communicator for Overlapped {
         self.settled().all_reduce_tree(shares, pieces, out, deadline)
     }
 
-    #[allow(deprecated, reason = "forwards the call")]
-    fn reduce_scatter_wave(
-        &mut self,
-        leaf: Option<View>,
-        splits: &[Range<usize>],
-        sum: &mut Counter,
-        deadline: Instant,
-    ) -> Result<(), Error> {
-        self.settled().reduce_scatter_wave(leaf, splits, sum, deadline)
-    }
-
     fn barrier(&mut self, deadline: Instant) -> Result<(), Error> {
         self.settled().barrier(deadline)
     }
@@ -243,16 +231,6 @@ impl Communicator for Overlapped {
         deadline: Instant,
     ) -> Result<Vec<Box<dyn Communicator>>, Error> {
         self.settled().split(partitions, deadline)
-    }
-
-    #[allow(deprecated, reason = "forwards the call")]
-    fn allocate(
-        &mut self,
-        dtype: Dtype,
-        elements: usize,
-        deadline: Instant,
-    ) -> Result<Buffer, Error> {
-        self.settled().allocate(dtype, elements, deadline)
     }
 
     fn is_stream_ordered(&self) -> bool {

@@ -6,16 +6,14 @@ use job_types::Token;
 use job_types::shares::Shares;
 
 use super::{
-    Buffer, Communicator, Counter, Dtype, Error, Job, Partition, Reduce, View, ViewMut,
+    Communicator, Dtype, Error, Job, Partition, Reduce, View, ViewMut,
     api::{
         arguments::{
-            check_leaf, check_limit, check_output, check_pieces, check_rank, check_splits,
-            check_tails,
+            check_limit, check_output, check_pieces, check_rank, check_splits, check_tails,
         },
         groups::place,
         splits::bytes_of,
     },
-    host::reduce::{Combine, Wave},
     reduce::{kernels, tree::Tree},
 };
 
@@ -146,22 +144,6 @@ impl Communicator for Solo {
         self.reduce_scatter_tree(shares, pieces, std::slice::from_ref(&whole), out, deadline)
     }
 
-    fn reduce_scatter_wave(
-        &mut self,
-        leaf: Option<View>,
-        splits: &[Range<usize>],
-        sum: &mut Counter,
-        _: Instant,
-    ) -> Result<(), Error> {
-        check_leaf(leaf.as_ref(), splits, sum, 0, 1)?;
-        let Some(leaf) = leaf else { return Ok(()) };
-        let own = leaf.slice(splits[0].clone()).host()?;
-        sum.begin(1)?;
-        Wave { dtype: leaf.dtype(), sum }.combine(0..own.len(), &[own]);
-        sum.end(1);
-        Ok(())
-    }
-
     fn barrier(&mut self, _: Instant) -> Result<(), Error> {
         Ok(())
     }
@@ -175,17 +157,12 @@ impl Communicator for Solo {
         partitions.iter().map(child).collect()
     }
 
-    fn allocate(&mut self, dtype: Dtype, elements: usize, _: Instant) -> Result<Buffer, Error> {
-        Ok(Buffer::ordinary(dtype, elements))
-    }
-
     fn enqueue(&mut self, job: Job) {
         job(self);
     }
 }
 
 #[cfg(test)]
-#[allow(deprecated, reason = "deprecated operations are still tested")]
 mod tests {
     use job_types::{Era, Generation, JobId};
     use std::time::Duration;
@@ -211,22 +188,13 @@ mod tests {
     }
 
     #[test]
-    fn one_rank_is_its_own_groups_and_its_own_waves() {
+    fn one_rank_is_its_own_groups() {
         let token =
             Token { job: JobId(Default::default()), era: Era(0), generation: Generation(1) };
         let mut solo = Solo::new(token);
         let deadline = Instant::now() + Duration::from_secs(1);
         assert_eq!(solo.split(&[vec![vec![0]]], deadline).unwrap().len(), 1);
         assert!(solo.split(&[vec![vec![1]]], deadline).is_err());
-        let mut sum = Counter::new(2, 1);
-        let whole = 0..1;
-        for leaf in [0.5_f32, 0.25] {
-            let (leaf, cuts) = ([leaf], std::slice::from_ref(&whole));
-            solo.reduce_scatter_wave(Some(View::of(&leaf)), cuts, &mut sum, deadline).unwrap();
-        }
-        let mut out = [0.0_f32];
-        sum.finish(&mut out).unwrap();
-        assert_eq!(out, [0.75]);
         let comm: &mut dyn Communicator = &mut solo;
         let started = comm.start(|comm| Ok(comm.size()));
         assert_eq!(started.wait(), Ok(1));

@@ -6,7 +6,7 @@ use transport::collective::{AbortHandle, Communicator, Dtype, Error, NcclMesh, R
 
 use super::{
     cluster::Cluster,
-    double::{counter, inject, strict},
+    double::{counter, inject, strict, zeros},
     soon,
 };
 
@@ -14,7 +14,7 @@ use super::{
 const LAST_RESORT: Duration = Duration::from_secs(20);
 
 fn all_reduce(mesh: &mut NcclMesh, deadline: Instant) -> Result<(), Error> {
-    let mut buffer = mesh.allocate(Dtype::F32, 8, soon())?;
+    let mut buffer = zeros(Dtype::F32, 8)?;
     mesh.all_reduce(Reduce::Sum, buffer.view_mut(), deadline)?;
     mesh.synchronize(deadline)
 }

@@ -8,13 +8,13 @@ use transport::collective::{
 };
 
 use super::{
-    double::{counter, inject, strict, with_variable},
+    double::{counter, inject, strict, with_variable, zeros},
     gpu, listener, soon, spec,
 };
 
 /// Sums a one from each rank.
 fn count(mesh: &mut dyn Communicator) -> usize {
-    let mut buffer = mesh.allocate(Dtype::F32, 1, soon()).unwrap();
+    let mut buffer = zeros(Dtype::F32, 1).unwrap();
     buffer.write(&[1.0_f32]).unwrap();
     mesh.all_reduce(Reduce::Sum, buffer.view_mut(), soon()).unwrap();
     let mut sum = [0.0_f32];

@@ -11,13 +11,13 @@ use transport::collective::{Communicator, Dtype, Error, NcclMesh, Reduce, Reduct
 
 use super::{
     cluster::Cluster,
-    double::{inject, strict},
+    double::{inject, strict, zeros},
     soon,
 };
 
 type Launch = fn(&mut NcclMesh, ViewMut) -> Result<(), Error>;
 
-const KERNEL: Launch = |mesh, _| mesh.allocate(Dtype::F32, 8, soon()).map(drop);
+const KERNEL: Launch = |_, _| zeros(Dtype::F32, 8).map(drop);
 /// This one blocks inside a call on the hung communicator.
 const COLLECTIVE: Launch = |mesh, buffer| mesh.all_reduce(Reduce::Sum, buffer, soon());
 
@@ -31,7 +31,7 @@ fn error_after(launch: Launch, aborts: bool) -> Error {
     spawn(move || {
         inject("hangs");
         let mut errors = Cluster::new(1).run(Reduction::Fast, |mut mesh, abort| {
-            let mut buffer = mesh.allocate(Dtype::F32, 8, soon()).unwrap();
+            let mut buffer = zeros(Dtype::F32, 8).unwrap();
             let deadline = if aborts { soon() } else { Instant::now() + DELAY };
             let hung = mesh.all_reduce(Reduce::Sum, buffer.view_mut(), deadline);
             inject("full-queue");

@@ -1,16 +1,16 @@
-//! The double's test hooks, and a framework's allocator on top of it.
+//! The double's test hooks, and a framework's tensors and allocator on top of it.
 
 use std::{
     ffi::{CString, c_char},
     process::Command,
     sync::{
-        Arc, LazyLock, Mutex, MutexGuard, PoisonError,
+        Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicUsize, Ordering::SeqCst},
     },
 };
 
 use libloading::Library;
-use transport::collective::{DeviceAllocator, DeviceBlock};
+use transport::collective::{Buffer, DeviceAllocator, DeviceBlock, Dtype, Error, Gpu};
 
 /// A function of the double, which stays loaded.
 ///
@@ -88,6 +88,18 @@ pub(crate) fn with_variable(name: &str, value: &str, body: impl FnOnce()) {
     let output = child.output().unwrap();
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(said.contains("ok. 1 passed"), "{said}{}", String::from_utf8_lossy(&output.stderr));
+}
+
+/// Zeros on the GPU that this thread used last, from the driver's pool.
+pub(crate) fn zeros(dtype: Dtype, elements: usize) -> Result<Buffer, Error> {
+    static GPUS: [OnceLock<Gpu>; 32] = [const { OnceLock::new() }; 32];
+    // SAFETY: its signature.
+    let current: extern "C" fn(&mut usize) -> u32 = unsafe { function("cuCtxGetCurrent") };
+    let mut context = 0;
+    assert_eq!(current(&mut context), 0);
+    // The double numbers contexts from 1.
+    let device = context.checked_sub(1).expect("this thread has used a GPU");
+    GPUS[device].get_or_init(|| super::gpu(device as u32)).zeros(dtype, elements)
 }
 
 /// An allocator with a capacity, which tracks its peak.

@@ -7,7 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use transport::collective::{AbortHandle, Communicator, Dtype, Error, NcclMesh, Reduce, State};
+use transport::collective::{
+    AbortHandle, Communicator, Dtype, Error, NcclMesh, Reduce, Reduction, State,
+};
 
 use super::{double, gpu, listener, soon, spec, streams::connect_peers, with_ranks};
 
@@ -18,7 +20,7 @@ const VICTIM: usize = 1;
 
 /// Sums on the device, each waited for, until it fails.
 fn until_error(mesh: &mut NcclMesh, limit: Duration) -> Error {
-    let mut buffer = match mesh.allocate(Dtype::F32, 1000, soon()) {
+    let mut buffer = match double::zeros(Dtype::F32, 1000) {
         Ok(buffer) => buffer,
         Err(error) => return error,
     };
@@ -45,7 +47,7 @@ fn a_rank_of_the_tests_below() {
     let host = listener.connect(spec(1, rank, addresses), soon(), &abort).unwrap();
     let gpu = gpu(rank as u32).with_abort_timeout(Duration::from_secs(5));
     let connect_by = Instant::now() + limit.max(Duration::from_secs(3));
-    let error = match gpu.connect(host, connect_by) {
+    let error = match gpu.connect_with(host, Reduction::Fast, connect_by) {
         Ok(mut mesh) => {
             println!("ready");
             let error = until_error(&mut mesh, limit);
@@ -178,7 +180,7 @@ fn an_abort_frees_a_thread_that_waits_for_the_device() {
     let _double = double::strict();
     let ended = std::sync::Barrier::new(2);
     let times = with_ranks(2, |mut mesh, abort| {
-        let mut buffer = mesh.allocate(Dtype::F32, 1000, soon()).unwrap();
+        let mut buffer = double::zeros(Dtype::F32, 1000).unwrap();
         connect_peers(&mut mesh);
         if mesh.rank() == 1 {
             // Lives until the other one has ended.

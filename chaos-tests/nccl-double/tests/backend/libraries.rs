@@ -63,8 +63,8 @@ fn a_module_launches_the_kernels_that_were_named() {
     let error = gpu(0).load_module(&ptx, &["absent"]).unwrap_err().to_string();
     assert!(error.contains("cannot load kernel absent"), "{error}");
     let module = gpu(0).load_module(&ptx, &["elastic_add"]).unwrap();
-    with_ranks(1, |mut mesh, _| {
-        let buffer = tensor(&mut mesh, &[1.5_f32; 300]);
+    with_ranks(1, |_mesh, _| {
+        let buffer = tensor(&[1.5_f32; 300]);
         let at = buffer.view().cuda().unwrap().address;
         // SAFETY: the kernel takes three addresses and their length.
         let launch = |kernel| unsafe { module.launch(kernel, 300, &[at, at, at, 300]) };

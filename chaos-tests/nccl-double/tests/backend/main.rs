@@ -1,7 +1,6 @@
 //! The NCCL backend of `transport::collective`, unchanged, against the double.
 
 #![allow(clippy::unwrap_used, reason = "a test ends where something is not as it should be")]
-#![allow(deprecated, reason = "deprecated operations are still tested")]
 
 use std::{
     net::SocketAddr,

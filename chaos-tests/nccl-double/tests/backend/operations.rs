@@ -5,14 +5,18 @@ use std::{ops::Range, time::Instant};
 use half::{bf16, f16};
 use job_types::shares::Shares;
 use transport::collective::{
-    Buffer, Communicator, Counter, Element, Error, Reduce, Reduction, View, ViewMut, groups,
+    Buffer, Communicator, Element, Error, Reduce, Reduction, View, ViewMut, groups,
 };
 
-use super::{cluster::Cluster, double::strict, gpu, soon, with_ranks};
+use super::{
+    cluster::Cluster,
+    double::{strict, zeros},
+    soon, with_ranks,
+};
 
-/// Elements on the GPU of a rank.
-pub(crate) fn tensor<T: Element>(mesh: &mut dyn Communicator, values: &[T]) -> Buffer {
-    let mut buffer = mesh.allocate(T::DTYPE, values.len(), soon()).unwrap();
+/// Elements on the GPU that this thread used last.
+pub(crate) fn tensor<T: Element>(values: &[T]) -> Buffer {
+    let mut buffer = zeros(T::DTYPE, values.len()).unwrap();
     assert!(buffer.view().cuda().is_some());
     buffer.write(values).unwrap();
     buffer
@@ -47,7 +51,7 @@ pub(crate) fn check<T: Element>(
 ) {
     let (mut first, mut second) = (own.to_vec(), vec![T::zeroed(); other]);
     run(mesh, ViewMut::of(&mut first), ViewMut::of(&mut second), soon()).unwrap();
-    let (mut one, mut two) = (tensor(mesh, own), tensor(mesh, &vec![T::zeroed(); other]));
+    let (mut one, mut two) = (tensor(own), tensor(&vec![T::zeroed(); other]));
     run(mesh, one.view_mut(), two.view_mut(), soon()).unwrap();
     let (one, two) = (values::<T>(&one), values::<T>(&two));
     let place = format!("{what} of {} {}, rank {}", own.len(), T::DTYPE, mesh.rank());
@@ -161,51 +165,21 @@ fn traj_1_sums_in_tree_order_have_the_bits_of_the_host() {
             let shares = Shares::even(total, ranks as u32);
             let pieces: Vec<_> =
                 shares.pieces(rank).iter().map(|node| leaves(node.index, length)).collect();
-            let tensors: Vec<_> = pieces.iter().map(|piece| tensor(&mut mesh, piece)).collect();
+            let tensors: Vec<_> = pieces.iter().map(|piece| tensor(piece)).collect();
             let pieces: Vec<View> = pieces.iter().map(View::from).collect();
             let device: Vec<View> = tensors.iter().map(Buffer::view).collect();
             let mut expected = vec![0.0_f32; length];
             mesh.all_reduce_tree(&shares, &pieces, ViewMut::of(&mut expected), soon()).unwrap();
-            let mut sum = tensor(&mut mesh, &vec![0.0_f32; length]);
+            let mut sum = tensor(&vec![0.0_f32; length]);
             mesh.all_reduce_tree(&shares, &device, sum.view_mut(), soon()).unwrap();
             assert_eq!(bytes(&values::<f32>(&sum)), bytes(&expected), "{total} over {ranks}");
 
             let splits = uneven(ranks, length);
-            let mut part = tensor(&mut mesh, &vec![0.0_f32; splits[rank].len()]);
+            let mut part = tensor(&vec![0.0_f32; splits[rank].len()]);
             let out = part.view_mut();
             mesh.reduce_scatter_tree(&shares, &device, &splits, out, soon()).unwrap();
             let expected = &expected[splits[rank].clone()];
             assert_eq!(bytes(&values::<f32>(&part)), bytes(expected), "{total} over {ranks}");
-        });
-    }
-}
-
-#[test]
-fn traj_1_waves_have_the_bits_of_the_host() {
-    let _double = strict();
-    for (ranks, total) in [(1, 3), (2, 5), (3, 8), (4, 2)] {
-        with_ranks(ranks, |mut mesh, _| {
-            let (rank, length) = (mesh.rank(), 301);
-            let splits = uneven(ranks, length);
-            let own = gpu(rank as u32);
-            let mut sums =
-                [Counter::new(total, splits[rank].len()), own.counter(total, splits[rank].len())];
-            while sums[0].next() < total {
-                let number = sums[0].next() + rank as u32;
-                let leaf = (number < total).then(|| leaves(number, length));
-                let device = leaf.as_ref().map(|leaf| tensor(&mut mesh, leaf));
-                let [host, sum] = &mut sums;
-                let leaf = leaf.as_ref().map(View::from);
-                mesh.reduce_scatter_wave(leaf, &splits, host, soon()).unwrap();
-                let leaf = device.as_ref().map(Buffer::view);
-                mesh.reduce_scatter_wave(leaf, &splits, sum, soon()).unwrap();
-            }
-            let mut expected = vec![0.0_f32; splits[rank].len()];
-            let mut out = tensor(&mut mesh, &expected);
-            let [host, sum] = &mut sums;
-            host.finish(&mut expected).unwrap();
-            sum.finish(out.view_mut()).unwrap();
-            assert_eq!(bytes(&values::<f32>(&out)), bytes(&expected), "{total} over {ranks}");
         });
     }
 }
@@ -221,7 +195,7 @@ fn sub_communicators_work_on_both_kinds_of_memory() {
             let group = partition.iter().find(|group| group.contains(&rank)).unwrap();
             assert_eq!(group[child.rank()], rank);
             let expected: usize = group.iter().sum();
-            let mut sum = tensor(&mut **child, &[rank as f32; 3]);
+            let mut sum = tensor(&[rank as f32; 3]);
             child.all_reduce(Reduce::Sum, sum.view_mut(), soon()).unwrap();
             assert_eq!(values::<f32>(&sum), [expected as f32; 3]);
             let mut sum = [rank as i64];
@@ -238,7 +212,7 @@ fn sub_communicators_work_on_both_kinds_of_memory() {
 fn buffers_of_different_kinds_are_refused() {
     let _double = strict();
     let ends = with_ranks(2, |mut mesh, _| {
-        let input = tensor(&mut mesh, &[1.0_f32; 4]);
+        let input = tensor(&[1.0_f32; 4]);
         // Whoever is refused first tells the others, who should be connected by then.
         let _ = mesh.barrier(soon());
         let (mut out, splits) = ([0.0_f32; 2], [0..2, 2..4]);

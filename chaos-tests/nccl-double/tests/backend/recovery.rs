@@ -6,8 +6,8 @@ use transport::collective::{Communicator, Dtype, Error, NcclMesh, Reduce, Reduct
 
 use super::{
     cluster::{Cluster, duplicate},
-    double::{counted, counter, inject, strict, with_variable},
-    operations::{tensor, values},
+    double::{counted, counter, inject, strict, with_variable, zeros},
+    operations::values,
     soon,
     streams::start_sum,
     with_ranks,
@@ -43,8 +43,8 @@ fn st_2_no_vote_passes_over_a_failed_all_reduce() {
 fn step(mesh: &mut NcclMesh) -> Result<(), Error> {
     let rank = mesh.rank();
     let mut child = mesh.split(&[vec![vec![0, 1, 2]]], soon())?.remove(0);
-    let mut own = mesh.allocate(Dtype::F32, 10, soon())?;
-    let mut got = mesh.allocate(Dtype::F32, 10, soon())?;
+    let mut own = zeros(Dtype::F32, 10)?;
+    let mut got = zeros(Dtype::F32, 10)?;
     own.write(&[1.0_f32; 10])?;
     let pending = child.start(move |child| {
         child.all_gather(own.view_mut(), &[0..1, 1..5, 5..10], soon())?;
@@ -147,7 +147,7 @@ fn a_split_frees_the_children_that_were_dropped() {
     let _double = strict();
     with_ranks(1, |mut mesh, _| {
         for _ in 0..3 {
-            let _buffer = tensor(&mut *duplicate(&mut mesh), &[1_u8]);
+            drop(duplicate(&mut mesh));
             assert_eq!(counter("communicators"), 2);
         }
     });

@@ -7,14 +7,11 @@ use std::{
 
 use half::{bf16, f16};
 use job_types::shares::Shares;
-use transport::collective::{
-    Communicator, Counter, Dtype, Element, Error, Reduce, Reduction, View, ViewMut,
-};
+use transport::collective::{Communicator, Dtype, Element, Error, Reduce, Reduction, ViewMut};
 
 use super::{
     cluster::Cluster,
-    double::{Allocator, counted, strict, with_variable},
-    gpu,
+    double::{Allocator, counted, strict, with_variable, zeros},
     operations::{check, tensor, uneven, values},
     soon, with_ranks,
 };
@@ -50,7 +47,7 @@ fn ordered_sums_have_the_hosts_bits_and_nccl_adds_no_float() {
                 check_sums(&mut mesh, bf16::from_f32);
                 check_sums(&mut mesh, f16::from_f32);
                 check_sums(&mut mesh, |value| f64::from(value) / 3.0);
-                let mut nan = tensor(&mut mesh, &[bf16::from_bits(0x7fff)]);
+                let mut nan = tensor(&[bf16::from_bits(0x7fff)]);
                 mesh.all_reduce(Reduce::Sum, nan.view_mut(), soon()).unwrap();
                 assert!(values::<bf16>(&nan)[0].is_nan());
             })
@@ -65,7 +62,7 @@ fn fast_sums_are_nccls_and_round_differently() {
     let counts = counted(["nccl_float_sums", "nccl_groups"], || {
         Cluster::new(3).run(Reduction::Fast, |mut mesh, _| {
             let mut host: Vec<_> = inexact(mesh.rank(), 100).collect();
-            let mut device = tensor(&mut mesh, &host);
+            let mut device = tensor(&host);
             mesh.all_reduce(Reduce::Sum, device.view_mut(), soon()).unwrap();
             mesh.all_gather_bytes(b"vote", 4, soon()).unwrap();
             assert_eq!(mesh.recorder().host_tensor_bytes(), 0);
@@ -115,7 +112,7 @@ fn any_splits_work_with_any_scratch_limit() {
     }
 }
 
-/// A cluster whose rank 0 has a framework's allocator.
+/// A cluster whose rank 0 takes its scratch from a framework's allocator.
 fn allocating(ranks: usize, capacity: usize) -> (Cluster, Arc<Allocator>) {
     let allocator = Arc::new(Allocator { capacity, ..Allocator::default() });
     let cluster = Cluster::of(ranks, |rank, gpu| match rank {
@@ -143,8 +140,8 @@ fn two_gigabytes_in_uneven_shards_take_few_groups_and_bounded_scratch() {
                 counted(["nccl_groups", "gathers", "nccl_sent"], || {
                     cluster.run(reduction.unwrap_or_default(), |mut mesh, _| {
                         let lengths = [ELEMENTS, splits[mesh.rank()].len()];
-                        let [mut whole, mut shard] = lengths
-                            .map(|length| mesh.allocate(Dtype::Bf16, length, soon()).unwrap());
+                        let [mut whole, mut shard] =
+                            lengths.map(|length| zeros(Dtype::Bf16, length).unwrap());
                         match reduction {
                             None => mesh.all_gather(whole.view_mut(), &splits, soon()),
                             Some(_) => mesh.reduce_scatter(
@@ -161,7 +158,7 @@ fn two_gigabytes_in_uneven_shards_take_few_groups_and_bounded_scratch() {
                 });
             assert_eq!((launched, gathers), (8 * groups, if reduction.is_none() { 8 } else { 0 }));
             assert!(sent.abs_diff(7 * 2 * ELEMENTS as u64) < 32 << 10, "{sent}");
-            assert_eq!(allocator.peak.load(SeqCst) - 2 * (ELEMENTS + splits[0].len()), scratch);
+            assert_eq!(allocator.peak.load(SeqCst), scratch);
         }
     });
 }
@@ -176,37 +173,16 @@ fn pending_operations_share_scratch_from_the_allocator() {
             assert_eq!(values::<f32>(&sum.wait().unwrap()), [2.0; 1024]);
         }
     });
-    assert_eq!((allocator.peak.load(SeqCst), allocator.used.load(SeqCst)), (11 * 4096, 0));
+    assert_eq!((allocator.peak.load(SeqCst), allocator.used.load(SeqCst)), (4096, 0));
 }
 
 #[test]
 fn the_allocators_error_is_returned() {
     let _double = strict();
-    let errors = allocating(1, 5000).0.run(Reduction::Ordered, |mut mesh, _| {
+    let errors = allocating(1, 1000).0.run(Reduction::Ordered, |mut mesh, _| {
         super::streams::start_sum(&mut mesh, 1024).wait().unwrap_err()
     });
     assert_eq!(errors, [Error::Refused { what: "out of memory for 4096 bytes".into() }]);
-}
-
-#[test]
-fn a_rank_without_a_leaf_learns_that_the_wave_is_bf16() {
-    let _double = strict();
-    with_ranks(3, |mut mesh, _| {
-        let (rank, splits) = (mesh.rank(), [0..100, 100..200, 200..300]);
-        let leaf: Vec<_> = (0..300).map(|at| bf16::from_f32((at % 100 + rank) as f32)).collect();
-        let (device, mut out) = (tensor(&mut mesh, &leaf), tensor(&mut mesh, &[0.0_f32; 100]));
-        let mut host = vec![0.0_f32; 100];
-        for (leaf, mut sum, out) in [
-            (View::of(&leaf), Counter::new(2, 100), ViewMut::of(&mut host)),
-            (device.view(), gpu(rank as u32).counter(2, 100), out.view_mut()),
-        ] {
-            mesh.reduce_scatter_wave((rank < 2).then_some(leaf), &splits, &mut sum, soon())
-                .unwrap();
-            sum.finish(out).unwrap();
-        }
-        assert_eq!(host, (0..100).map(|at| (2 * at + 1) as f32).collect::<Vec<_>>());
-        assert_eq!(values::<f32>(&out), host);
-    });
 }
 
 #[test]

@@ -7,14 +7,14 @@ use transport::collective::{
 };
 
 use super::{
-    double::{strict, with_variable},
+    double::{strict, with_variable, zeros},
     gpu, listener, soon, spec,
 };
 
 const RANKS: usize = 18;
 
 fn count_ranks(mesh: &mut dyn Communicator) -> Result<f32, Error> {
-    let mut buffer = mesh.allocate(Dtype::F32, 10, soon())?;
+    let mut buffer = zeros(Dtype::F32, 10)?;
     buffer.write(&[1.0_f32; 10])?;
     mesh.all_reduce(Reduce::Sum, buffer.view_mut(), soon())?;
     mesh.barrier(soon())?;

@@ -6,7 +6,7 @@ use transport::collective::{Communicator, Dtype, Reduce, Reduction, unstable::Gp
 
 use super::{
     cluster::{Cluster, duplicate},
-    double::{exclusive, inject},
+    double::{exclusive, inject, zeros},
     soon,
 };
 
@@ -15,7 +15,7 @@ fn found_after(fault: &str) -> Option<GpuFault> {
     let _double = exclusive();
     inject(fault);
     let mut found = Cluster::new(1).run(Reduction::Fast, |mut mesh, _| {
-        let mut buffer = mesh.allocate(Dtype::F32, 8, soon()).unwrap();
+        let mut buffer = zeros(Dtype::F32, 8).unwrap();
         let launched = mesh.all_reduce(Reduce::Sum, buffer.view_mut(), soon());
         launched.and_then(|()| mesh.barrier(soon())).unwrap_err();
         GpuFault::find()
@@ -40,7 +40,7 @@ fn a_kernel_fault_ends_a_wait_in_another_host_mesh_of_the_generation() {
         let mut other = duplicate(&mut host);
         let mut mesh = gpu.connect_with(host, Reduction::Fast, soon()).unwrap();
         let mut alone = mesh.split(&[vec![vec![0], vec![1]]], soon()).unwrap().remove(0);
-        let mut buffer = alone.allocate(Dtype::F32, 8, soon()).unwrap();
+        let mut buffer = zeros(Dtype::F32, 8).unwrap();
         mesh.barrier(soon()).unwrap();
         if mesh.rank() == 1 {
             ended.wait();

@@ -5,18 +5,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use transport::collective::{Buffer, Communicator, Error, Overlapped, Pending, Reduce, State};
+use transport::collective::{
+    Buffer, Communicator, Dtype, Error, Overlapped, Pending, Reduce, State,
+};
 
 use super::{
-    cluster::{Cluster, duplicate},
-    double::{counted, exclusive, ignore_wait, strict},
+    cluster::duplicate,
+    double::{counted, exclusive, ignore_wait, strict, zeros},
     operations::{tensor, values},
     soon, with_ranks,
 };
 
 /// Starts an all-reduce of ones.
 pub(crate) fn start_sum(mesh: &mut dyn Communicator, length: usize) -> Pending<Buffer> {
-    let mut ones = tensor(mesh, &vec![1.0_f32; length]);
+    let mut ones = tensor(&vec![1.0_f32; length]);
     mesh.start(move |mesh| mesh.all_reduce(Reduce::Sum, ones.view_mut(), soon()).map(|()| ones))
 }
 
@@ -37,7 +39,7 @@ fn compute_runs_until_the_wait_which_does_not_block_the_host() {
         }
         let pending = start_sum(&mut mesh, 8);
         // This drains the compute stream, on rank 0 before its peer has launched.
-        assert_eq!(values::<i32>(&tensor(&mut mesh, &[7])), [7]);
+        assert_eq!(values::<i32>(&tensor(&[7])), [7]);
         let sum = pending.wait().unwrap();
         if mesh.rank() == 0 {
             waited.wait();
@@ -75,10 +77,9 @@ fn every_stream_wait_is_needed() {
         let mesh: &mut dyn Communicator = &mut mesh;
         let mut run = || {
             for way in ["direct", "awaited", "dropped"] {
-                let mut zeros =
-                    mesh.allocate(transport::collective::Dtype::F32, 8, soon()).unwrap();
+                let mut buffer = zeros(Dtype::F32, 8).unwrap();
                 let work = move |mesh: &mut dyn Communicator| {
-                    mesh.all_reduce(Reduce::Sum, zeros.view_mut(), soon()).map(|()| zeros)
+                    mesh.all_reduce(Reduce::Sum, buffer.view_mut(), soon()).map(|()| buffer)
                 };
                 match way {
                     "direct" => drop(work(mesh).unwrap()),
@@ -96,19 +97,6 @@ fn every_stream_wait_is_needed() {
 }
 
 #[test]
-fn after_the_deprecated_connect_started_work_may_drop_its_buffers() {
-    let _double = strict();
-    Cluster::new(2).hosts(&[0, 1], |gpu, host, _| {
-        let mesh: &mut dyn Communicator = &mut gpu.connect(host, soon()).unwrap();
-        let mut ones = tensor(mesh, &[1.0_f32]);
-        let sum = mesh.start(move |mesh| {
-            mesh.all_reduce(Reduce::Sum, ones.view_mut(), soon()).map(|()| values::<f32>(&ones))
-        });
-        assert_eq!(sum.wait().unwrap(), [2.0]);
-    });
-}
-
-#[test]
 fn overlapped_and_transfers_launch_on_the_calling_thread() {
     let _double = strict();
     with_ranks(3, |mesh, _| {
@@ -116,7 +104,7 @@ fn overlapped_and_transfers_launch_on_the_calling_thread() {
         let mut mesh = Overlapped::new(Box::new(mesh)).unwrap();
         assert!(mesh.is_stream_ordered());
         let sum = start_sum(&mut mesh, 8);
-        let (own, mut got) = (tensor(&mut mesh, &[rank as i32]), tensor(&mut mesh, &[-1]));
+        let (own, mut got) = (tensor(&[rank as i32]), tensor(&[-1]));
         // Rank 1 takes no part.
         if rank != 1 {
             let (send, receive) = ((2 - rank, own.view()), (2 - rank, got.view_mut()));
@@ -134,7 +122,10 @@ fn the_double_refuses_a_second_launching_thread() {
     with_ranks(1, |mut mesh, _| {
         let mut child = duplicate(&mut mesh);
         start_sum(&mut mesh, 8).wait().unwrap();
-        let second = std::thread::spawn(move || start_sum(&mut *child, 8).wait().unwrap_err());
+        let mut ones = tensor(&[1.0_f32; 8]);
+        let second = std::thread::spawn(move || {
+            child.all_reduce(Reduce::Sum, ones.view_mut(), soon()).unwrap_err()
+        });
         let error = second.join().unwrap().to_string();
         assert!(error.contains("a second thread launches"), "{error}");
     });
@@ -157,7 +148,7 @@ fn a_send_in_the_double_waits_for_its_receive() {
     let _double = strict();
     let ready = Barrier::new(2);
     let errors = with_ranks(2, |mut mesh, _| {
-        let (own, mut got) = (tensor(&mut mesh, &[1_u8]), tensor(&mut mesh, &[0_u8]));
+        let (own, mut got) = (tensor(&[1_u8]), tensor(&[0_u8]));
         let peer = 1 - mesh.rank();
         mesh.send_receive(Some((peer, own.view())), Some((peer, got.view_mut())), soon()).unwrap();
         mesh.barrier(soon()).unwrap();

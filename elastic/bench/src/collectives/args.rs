@@ -30,10 +30,9 @@ pub enum Op {
 /// Where the elements lie and how they travel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Backend {
-    /// Shared memory, buffers in it.
+    /// Shared memory.
+    #[value(alias = "shm-copy")]
     Shm,
-    /// Shared memory, buffers in ordinary memory.
-    ShmCopy,
     /// TCP, over loopback.
     Tcp,
     /// TCP, encrypted.
@@ -67,7 +66,7 @@ pub struct CollectivesArgs {
     #[arg(
         long,
         value_name = "NAME,...",
-        default_value = "shm,shm-copy,tcp,nccl,gloo",
+        default_value = "shm,tcp,nccl,gloo",
         value_delimiter = ',',
         value_enum
     )]

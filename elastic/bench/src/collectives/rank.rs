@@ -24,10 +24,10 @@ const ENOUGH: Duration = Duration::from_secs(4);
 
 pub(super) fn run(args: &CollectivesArgs, rank: usize) -> Result<()> {
     let backend = *args.backends.first().context("a rank without a backend")?;
-    let mut comm = connect(backend, rank)?;
+    let (mut comm, gpu) = connect(backend, rank)?;
     for &op in &args.ops {
         for bytes in sizes(args) {
-            let row = measure(&mut *comm, backend, op, bytes, args.iterations)
+            let row = measure(&mut *comm, gpu.as_ref(), backend, op, bytes, args.iterations)
                 .with_context(|| format!("{} of {bytes} bytes", spelling(op)))?;
             if rank == 0 {
                 let line = serde_json::to_string(&row)?;
@@ -38,7 +38,7 @@ pub(super) fn run(args: &CollectivesArgs, rank: usize) -> Result<()> {
     Ok(())
 }
 
-fn connect(backend: Backend, rank: usize) -> Result<Box<dyn Communicator>, Error> {
+fn connect(backend: Backend, rank: usize) -> Result<(Box<dyn Communicator>, Option<Gpu>), Error> {
     let listener = Listener::bind(([127, 0, 0, 1], 0).into())?;
     let listener = match backend {
         Backend::Tcp => listener.over_tcp_only(),
@@ -55,16 +55,17 @@ fn connect(backend: Backend, rank: usize) -> Result<Box<dyn Communicator>, Error
     let mesh = listener.connect(spec, Instant::now() + LIMIT, &AbortHandle::new()?)?;
     if backend == Backend::Nccl {
         let gpu = Gpu::open(rank as u32)?;
-        return Ok(Box::new(gpu.connect_with(mesh, Reduction::Fast, Instant::now() + LIMIT)?));
+        let mesh = gpu.connect_with(mesh, Reduction::Fast, Instant::now() + LIMIT)?;
+        return Ok((Box::new(mesh), Some(gpu)));
     }
-    Ok(Box::new(mesh))
+    Ok((Box::new(mesh), None))
 }
 
 /// The median over rounds of the slowest rank's time, and the wrong elements of
 /// all ranks after one round.
-#[allow(deprecated, reason = "the shm and nccl backends measure buffers from `allocate`")]
 fn measure(
     comm: &mut dyn Communicator,
+    gpu: Option<&Gpu>,
     backend: Backend,
     op: Op,
     bytes: usize,
@@ -72,13 +73,11 @@ fn measure(
 ) -> Result<Row, Error> {
     let deadline = || Instant::now() + LIMIT;
     let elements = bytes / 4;
-    let mut buffers = [(); 2].map(|()| Buffer::ordinary(Dtype::F32, elements));
-    if matches!(backend, Backend::Shm | Backend::Nccl) {
-        for buffer in &mut buffers {
-            *buffer = comm.allocate(Dtype::F32, elements, deadline())?;
-        }
-    }
-    let [mut buffer, mut other] = buffers;
+    let zeros = || match gpu {
+        Some(gpu) => gpu.zeros(Dtype::F32, elements),
+        None => Ok(Buffer::ordinary(Dtype::F32, elements)),
+    };
+    let (mut buffer, mut other) = (zeros()?, zeros()?);
     // The sums of these values are exact.
     let own = vec![(comm.rank() + 1) as f32; elements];
     buffer.write(&own)?;

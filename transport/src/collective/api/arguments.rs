@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use job_types::shares::Shares;
 
-use crate::collective::{Counter, Dtype, Error, View, ViewMut};
+use crate::collective::{Dtype, Error, View, ViewMut};
 
 pub(crate) fn check_limit(bytes: usize, limit: usize) -> Result<(), Error> {
     if bytes <= limit {
@@ -42,36 +42,6 @@ pub(crate) fn check_tails(
         None => Ok(()),
         Some(split) => Err(Error::refused(format!("split {split:?} leaves the {length} elements"))),
     }
-}
-
-/// What one rank brings to a wave; how many ranks bring a leaf.
-pub(crate) fn check_leaf(
-    leaf: Option<&View>,
-    splits: &[Range<usize>],
-    sum: &Counter,
-    rank: usize,
-    size: usize,
-) -> Result<usize, Error> {
-    let leaves = size.min((sum.total() - sum.next()) as usize);
-    if leaf.is_some() != (rank < leaves) {
-        let (next, total) = (sum.next(), sum.total());
-        return Err(Error::refused(format!(
-            "rank {rank} brings {} to the wave of {leaves} leaves from {next} of {total}",
-            if leaf.is_some() { "a leaf" } else { "no leaf" },
-        )));
-    }
-    if let Some(leaf) = leaf
-        && !matches!(leaf.dtype(), Dtype::F32 | Dtype::Bf16)
-    {
-        return Err(Error::refused(format!("a leaf of {}; leaves are f32 or bf16", leaf.dtype())));
-    }
-    let end = splits.last().map_or(0, |split| split.end);
-    check_splits(splits, size, leaf.map_or(end, View::len))?;
-    if splits[rank].len() != sum.len() {
-        let (has, needs) = (sum.len(), splits[rank].len());
-        return Err(Error::refused(format!("a sum of {has} elements for a split of {needs}")));
-    }
-    Ok(leaves)
 }
 
 /// Disjoint, in order, within the buffer, one for each rank.

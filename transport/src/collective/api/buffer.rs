@@ -1,102 +1,51 @@
-//! Memory that a communicator hands out.
+//! Elements that own their memory, for programs that have no framework to take it from.
 
 use std::fmt;
 
-use crate::collective::{Cuda, Dtype, Element, Error, View, ViewMut};
+use crate::collective::{Dtype, Element, Error, View, ViewMut, nccl::DeviceBuffer};
 
 /// Cache lines and vector registers, and what libtorch's kernels like.
 const ALIGNMENT: usize = 64;
 
-/// Elements in memory from which the operations of the communicator that made
-/// it copy nothing, where its backend has such memory. Zeros at first, aligned
-/// to 64 bytes at least. It belongs to its generation (ME-1): after an error its
-/// content is undefined, and the next generation allocates anew.
+/// Elements in host memory, or on a GPU ([`Gpu::zeros`](crate::collective::Gpu::zeros)).
 pub struct Buffer {
     dtype: Dtype,
-    memory: Box<dyn Memory>,
+    memory: Memory,
 }
 
-/// Bytes to write.
-pub(crate) enum Place<'a> {
-    Host(&'a mut [u8]),
-    Cuda(Cuda<'a>),
-}
-
-/// Where a [`Buffer`]'s bytes are.
-pub(crate) trait Memory: Send {
-    /// In host memory; none for memory of a device.
-    fn bytes(&self) -> &[u8];
-    fn bytes_mut(&mut self) -> &mut [u8];
-
-    /// On a device.
-    fn cuda(&self) -> Option<Cuda<'_>> {
-        None
-    }
-
-    /// Wherever it is, to write.
-    fn place(&mut self) -> Place<'_> {
-        Place::Host(self.bytes_mut())
-    }
-
-    /// Copies from host memory, of the same length.
-    fn write(&mut self, from: &[u8]) -> Result<(), Error> {
-        self.bytes_mut().copy_from_slice(from);
-        Ok(())
-    }
-
-    /// Copies to host memory, of the same length.
-    fn read(&self, to: &mut [u8]) -> Result<(), Error> {
-        to.copy_from_slice(self.bytes());
-        Ok(())
-    }
+enum Memory {
+    Host(Ordinary),
+    Cuda(DeviceBuffer),
 }
 
 impl Buffer {
-    /// Ordinary memory of this process.
+    /// Zeros in host memory, aligned to 64 bytes.
     #[must_use]
     pub fn ordinary(dtype: Dtype, elements: usize) -> Self {
         let bytes = elements * dtype.size();
         let words = vec![0_u64; (bytes + ALIGNMENT).div_ceil(size_of::<u64>())];
         let start = words.as_ptr().addr().next_multiple_of(ALIGNMENT) - words.as_ptr().addr();
-        Self::new(dtype, Ordinary { words, start, bytes })
+        Self { dtype, memory: Memory::Host(Ordinary { words, start, bytes }) }
     }
 
-    pub(crate) fn new(dtype: Dtype, memory: impl Memory + 'static) -> Self {
-        Self { dtype, memory: Box::new(memory) }
+    pub(crate) fn on_device(dtype: Dtype, memory: DeviceBuffer) -> Self {
+        Self { dtype, memory: Memory::Cuda(memory) }
     }
 
     /// The elements, to read.
     #[must_use]
     pub fn view(&self) -> View<'_> {
-        if let Some(cuda) = self.memory.cuda() {
-            return View::on_device(self.dtype, cuda);
-        }
-        // Every kind of memory is aligned and a whole number of elements.
-        match self.dtype {
-            Dtype::F32 => View::of::<f32>(bytemuck::cast_slice(self.memory.bytes())),
-            Dtype::Bf16 => View::of::<half::bf16>(bytemuck::cast_slice(self.memory.bytes())),
-            Dtype::F16 => View::of::<half::f16>(bytemuck::cast_slice(self.memory.bytes())),
-            Dtype::F64 => View::of::<f64>(bytemuck::cast_slice(self.memory.bytes())),
-            Dtype::I64 => View::of::<i64>(bytemuck::cast_slice(self.memory.bytes())),
-            Dtype::I32 => View::of::<i32>(bytemuck::cast_slice(self.memory.bytes())),
-            Dtype::U8 => View::of(self.memory.bytes()),
+        match &self.memory {
+            Memory::Host(memory) => View::on_host(self.dtype, memory.bytes()),
+            Memory::Cuda(memory) => View::on_device(self.dtype, memory.view()),
         }
     }
 
     /// The elements, to write.
     pub fn view_mut(&mut self) -> ViewMut<'_> {
-        let bytes = match self.memory.place() {
-            Place::Host(bytes) => bytes,
-            Place::Cuda(cuda) => return ViewMut::on_device(self.dtype, cuda),
-        };
-        match self.dtype {
-            Dtype::F32 => ViewMut::of::<f32>(bytemuck::cast_slice_mut(bytes)),
-            Dtype::Bf16 => ViewMut::of::<half::bf16>(bytemuck::cast_slice_mut(bytes)),
-            Dtype::F16 => ViewMut::of::<half::f16>(bytemuck::cast_slice_mut(bytes)),
-            Dtype::F64 => ViewMut::of::<f64>(bytemuck::cast_slice_mut(bytes)),
-            Dtype::I64 => ViewMut::of::<i64>(bytemuck::cast_slice_mut(bytes)),
-            Dtype::I32 => ViewMut::of::<i32>(bytemuck::cast_slice_mut(bytes)),
-            Dtype::U8 => ViewMut::of(bytes),
+        match &mut self.memory {
+            Memory::Host(memory) => ViewMut::on_host(self.dtype, memory.bytes_mut()),
+            Memory::Cuda(memory) => ViewMut::on_device(self.dtype, memory.view()),
         }
     }
 
@@ -107,7 +56,12 @@ impl Buffer {
     /// [`Error::Refused`] when type or length differ, [`Error::System`] of a GPU.
     pub fn write<T: Element>(&mut self, from: &[T]) -> Result<(), Error> {
         self.check::<T>(from.len())?;
-        self.memory.write(bytemuck::cast_slice(from))
+        let from: &[u8] = bytemuck::cast_slice(from);
+        match &mut self.memory {
+            Memory::Host(memory) => memory.bytes_mut().copy_from_slice(from),
+            Memory::Cuda(memory) => memory.write(from)?,
+        }
+        Ok(())
     }
 
     /// Copies the elements to host memory, as [`Self::write`] does the other way.
@@ -116,7 +70,12 @@ impl Buffer {
     /// As for [`Self::write`].
     pub fn read<T: Element>(&self, to: &mut [T]) -> Result<(), Error> {
         self.check::<T>(to.len())?;
-        self.memory.read(bytemuck::cast_slice_mut(to))
+        let to: &mut [u8] = bytemuck::cast_slice_mut(to);
+        match &self.memory {
+            Memory::Host(memory) => to.copy_from_slice(memory.bytes()),
+            Memory::Cuda(memory) => memory.read(to)?,
+        }
+        Ok(())
     }
 
     fn check<T: Element>(&self, length: usize) -> Result<(), Error> {
@@ -158,7 +117,7 @@ struct Ordinary {
     bytes: usize,
 }
 
-impl Memory for Ordinary {
+impl Ordinary {
     fn bytes(&self) -> &[u8] {
         &bytemuck::cast_slice(&self.words)[self.start..][..self.bytes]
     }

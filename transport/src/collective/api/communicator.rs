@@ -6,7 +6,7 @@ use job_types::Token;
 use job_types::shares::Shares;
 
 use super::{arguments::check_parts, splits::evenly};
-use crate::collective::{Buffer, Counter, Dtype, Error, Job, Partition, View, ViewMut};
+use crate::collective::{Buffer, Error, Job, Partition, View, ViewMut};
 
 /// How an element of the result is made from one of each rank.
 ///
@@ -292,24 +292,6 @@ pub trait Communicator: Send {
         deadline: Instant,
     ) -> Result<(), Error>;
 
-    /// One wave of strided micro-batches: of the R ranks, rank r brings leaf
-    /// `sum.next() + r`, as long as the whole, or nothing where there is no such
-    /// micro-batch. The leaves are `f32`, or `bf16` where that is the wire
-    /// format of all. This rank adds elements `splits[rank]` of each, in order of
-    /// the micro-batches, to `sum`, which is the tree sum after the last wave
-    /// (TRAJ-1) for any number of ranks and micro-batches.
-    ///
-    /// # Errors
-    /// [`Error`].
-    #[deprecated(note = "use `all_to_all` and `job::tree::Counter`")]
-    fn reduce_scatter_wave(
-        &mut self,
-        leaf: Option<View>,
-        splits: &[Range<usize>],
-        sum: &mut Counter,
-        deadline: Instant,
-    ) -> Result<(), Error>;
-
     /// Returns when every rank has called it.
     ///
     /// # Errors
@@ -347,19 +329,6 @@ pub trait Communicator: Send {
         partitions: &[Partition],
         deadline: Instant,
     ) -> Result<Vec<Box<dyn Communicator>>, Error>;
-
-    /// Memory from which this communicator's operations copy nothing, if its
-    /// backend has such; sizes may differ from rank to rank.
-    ///
-    /// # Errors
-    /// [`Error`].
-    #[deprecated(note = "pass views of your own memory")]
-    fn allocate(
-        &mut self,
-        dtype: Dtype,
-        elements: usize,
-        deadline: Instant,
-    ) -> Result<Buffer, Error>;
 
     /// Says that this rank computes while operations go on: those that wait then leave the
     /// processor to it.

@@ -74,6 +74,11 @@ impl<'a> View<'a> {
         Self { dtype, memory: Memory::Cuda(cuda) }
     }
 
+    /// The elements in these bytes, which are aligned and a whole number of them.
+    pub(crate) fn on_host(dtype: Dtype, bytes: &'a [u8]) -> Self {
+        Self { dtype, memory: Memory::Host(bytes) }
+    }
+
     /// The elements in this memory, a whole number of them.
     pub(crate) fn on_device(dtype: Dtype, cuda: Cuda<'a>) -> Self {
         Self { dtype, memory: Memory::Cuda(cuda) }
@@ -177,6 +182,11 @@ impl<'a> ViewMut<'a> {
         // SAFETY: what the caller promises.
         let cuda = unsafe { Cuda::new(address, elements * dtype.size(), device) };
         Self { dtype, memory: MemoryMut::Cuda(cuda) }
+    }
+
+    /// The elements in these bytes, which are aligned and a whole number of them.
+    pub(crate) fn on_host(dtype: Dtype, bytes: &'a mut [u8]) -> Self {
+        Self { dtype, memory: MemoryMut::Host(bytes) }
     }
 
     /// The elements in this memory, a whole number of them.

@@ -13,7 +13,7 @@ use job_types::shares::Shares;
 use super::{
     bootstrap::{handshake::Key, listener::Ways},
     family::Family,
-    reduce::{Combine, Fold, Pieces, TreeSum, Wave, segments},
+    reduce::{Combine, Fold, Pieces, TreeSum, segments},
     route::Router,
     shm::barrier::Local,
     sparse::Dialer,
@@ -26,12 +26,11 @@ use super::{
     },
 };
 use crate::collective::{
-    AbortHandle, Buffer, Communicator, Counter, Dtype, Error, Job, Partition, Reduce, Solo, View,
-    ViewMut,
+    AbortHandle, Communicator, Dtype, Error, Job, Partition, Reduce, Solo, View, ViewMut,
     api::{
         arguments::{
-            check_leaf, check_limit, check_output, check_parts, check_pieces, check_rank,
-            check_splits, check_tails,
+            check_limit, check_output, check_parts, check_pieces, check_rank, check_splits,
+            check_tails,
         },
         splits::{bytes_of, cut, evenly},
     },
@@ -146,29 +145,9 @@ impl HostMesh {
     fn count(&self, op: Op, bytes: u64) {
         self.track.count(bytes);
         let is_bytes = matches!(op, Op::AllGatherBytes | Op::AllToAllBytes);
-        if !is_bytes
-            && !matches!(op, Op::Barrier | Op::Synchronize | Op::Connect | Op::Split | Op::Allocate)
-        {
+        if !is_bytes && !matches!(op, Op::Barrier | Op::Synchronize | Op::Connect | Op::Split) {
             self.recorder().count_host_tensor(bytes);
         }
-    }
-
-    /// The type of a wave's leaves. In a short wave, ranks without a leaf learn it from rank 0.
-    pub(crate) fn wave_dtype(
-        &mut self,
-        leaf: Option<View>,
-        leaves: usize,
-        deadline: Instant,
-    ) -> Result<Dtype, Error> {
-        let own = leaf.map(|leaf| leaf.dtype());
-        let mut first = Dtype::F32;
-        if leaves < self.size() {
-            let is_bf16 = [u8::from(own == Some(Dtype::Bf16))];
-            if self.gather_all(Op::AllGatherBytes, &is_bf16, 1, deadline)?[0] == [1] {
-                first = Dtype::Bf16;
-            }
-        }
-        Ok(own.unwrap_or(first))
     }
 
     pub(crate) fn exchange<S: Sink>(
@@ -565,28 +544,6 @@ impl Communicator for HostMesh {
         })
     }
 
-    fn reduce_scatter_wave(
-        &mut self,
-        leaf: Option<View>,
-        splits: &[Range<usize>],
-        sum: &mut Counter,
-        deadline: Instant,
-    ) -> Result<(), Error> {
-        self.operate(Op::ReduceScatterWave, |mesh| {
-            let (size, rank) = (mesh.size(), mesh.rank);
-            let leaves = check_leaf(leaf.as_ref(), splits, sum, rank, size)?;
-            let dtype = mesh.wave_dtype(leaf, leaves, deadline)?;
-            let in_bytes: Vec<_> = splits.iter().map(|split| bytes_of(dtype, split)).collect();
-            let pieces: Vec<_> = leaf.iter().map(|leaf| leaf.host()).collect::<Result<_, _>>()?;
-            let counts = (0..size).map(|rank| usize::from(rank < leaves));
-            sum.begin(leaves as u32)?;
-            let wave = Wave { dtype, sum };
-            mesh.reduce_pieces(Op::ReduceScatterWave, &pieces, counts, &in_bytes, wave, deadline)?;
-            sum.end(leaves as u32);
-            Ok(())
-        })
-    }
-
     fn barrier(&mut self, deadline: Instant) -> Result<(), Error> {
         const OP: Op = Op::Barrier;
         self.operate(OP, |mesh| mesh.gather_all(OP, &[], 0, deadline)).map(drop)
@@ -604,15 +561,6 @@ impl Communicator for HostMesh {
             _ => Box::new(mesh),
         };
         Ok(children.into_iter().map(child).collect())
-    }
-
-    fn allocate(
-        &mut self,
-        dtype: Dtype,
-        elements: usize,
-        deadline: Instant,
-    ) -> Result<Buffer, Error> {
-        self.operate(Op::Allocate, |mesh| mesh.allocate_shared(dtype, elements, deadline))
     }
 
     fn make_way(&mut self) {

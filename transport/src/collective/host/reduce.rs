@@ -12,7 +12,7 @@ use job_types::shares::Shares;
 
 use super::wire::sink::{Sink, expect};
 use crate::collective::{
-    Counter, Dtype, Error, Reduce,
+    Dtype, Error, Reduce,
     reduce::{
         kernels::{Operands, Part},
         tree::Tree,
@@ -205,34 +205,5 @@ impl Combine for Fold<'_> {
         operands.lend(part, &mut self.out[range]);
         after.iter().for_each(|piece| operands.read(piece));
         operands.reduce(self.how, self.dtype);
-    }
-}
-
-/// One leaf of each of the first ranks, into a counter.
-pub(crate) struct Wave<'a> {
-    pub(crate) dtype: Dtype,
-    pub(crate) sum: &'a mut Counter,
-}
-
-impl Combine for Wave<'_> {
-    fn length(&self) -> usize {
-        self.sum.len() * self.dtype.size()
-    }
-
-    fn combine(&mut self, range: Range<usize>, pieces: &[&[u8]]) {
-        let elements = range.start / self.dtype.size()..range.end / self.dtype.size();
-        let mut wide = Vec::new();
-        for (index, piece) in pieces.iter().enumerate() {
-            let leaf = match self.dtype {
-                Dtype::Bf16 => {
-                    let short = bytemuck::cast_slice::<u8, half::bf16>(piece);
-                    wide.clear();
-                    wide.extend(short.iter().map(|value| value.to_f32()));
-                    &wide
-                }
-                _ => bytemuck::cast_slice(piece),
-            };
-            self.sum.add(index as u32, elements.clone(), leaf);
-        }
     }
 }

@@ -27,8 +27,6 @@ const MAX_SETTINGS_BYTES: usize = 128;
 pub(super) struct Generation {
     pub(super) registry: Arc<Registry>,
     pub(super) reduction: Reduction,
-    /// Whether compute overlaps with started collectives.
-    pub(super) overlaps: bool,
     watchdog: Watchdog,
     former: Arc<Mutex<Option<Former>>>,
 }
@@ -78,7 +76,6 @@ pub(super) fn connect(
     former: &Arc<Mutex<Option<Former>>>,
     mut host: HostMesh,
     reduction: Reduction,
-    overlaps: bool,
     deadline: Instant,
 ) -> Result<NcclMesh, Error> {
     context.device.enter()?;
@@ -95,7 +92,7 @@ pub(super) fn connect(
     });
     let (comm, watchdog) = connected.map_err(|error| registry.finish(error))?;
     let former = Arc::clone(former);
-    let generation = Generation { registry, reduction, overlaps, watchdog, former };
+    let generation = Generation { registry, reduction, watchdog, former };
     Ok(NcclMesh::new(host, comm, Arc::new(generation)))
 }
 

@@ -7,15 +7,15 @@ use std::{
 };
 
 use super::{
-    CopyStream, DeviceAllocator, Module, NcclMesh, Pinned, Sums,
+    CopyStream, DeviceAllocator, Module, NcclMesh, Pinned,
     connect::{Former, connect},
     fault,
     ffi::{Device, Library, Nccl, Stream},
     kernels::Kernels,
     lock,
-    memory::Allocator,
+    memory::{Allocator, DeviceBuffer},
 };
-use crate::collective::{Counter, Error, HostMesh, Partition, Reduction};
+use crate::collective::{Buffer, Dtype, Error, HostMesh, Partition, Reduction};
 
 /// An abort waits for all queued compute. Giving up costs the process its state, so this is only
 /// meant to catch a hung GPU or driver.
@@ -178,6 +178,15 @@ impl Gpu {
         Module::load(&self.context.compute, ptx, kernels)
     }
 
+    /// Zeros on this GPU, allocated and freed in the order of the default stream.
+    ///
+    /// # Errors
+    /// [`Error::System`] if the driver fails, [`Error::Refused`] if the framework's allocator does.
+    pub fn zeros(&self, dtype: Dtype, elements: usize) -> Result<Buffer, Error> {
+        let memory = DeviceBuffer::zeroed(&self.context, elements * dtype.size())?;
+        Ok(Buffer::on_device(dtype, memory))
+    }
+
     /// Page-locks host memory, so that copies to and from it can be asynchronous.
     ///
     /// # Errors
@@ -239,7 +248,7 @@ impl Gpu {
         reduction: Reduction,
         deadline: Instant,
     ) -> Result<NcclMesh, Error> {
-        connect(&self.context, &self.former, host, reduction, true, deadline)
+        connect(&self.context, &self.former, host, reduction, deadline)
     }
 
     /// [`Self::connect_with`] on another thread, while the previous generation still runs. It
@@ -281,23 +290,6 @@ impl Gpu {
     pub fn free_previous(&self) -> Result<(), Error> {
         let former = lock(&self.former).take();
         former.map_or(Ok(()), |former| former.free())
-    }
-
-    /// [`Self::connect_with`] with [`Reduction::Fast`], except that compute waits for started
-    /// work at once, so that the work may drop its buffers.
-    ///
-    /// # Errors
-    /// As there.
-    #[deprecated(note = "use `connect_with`, which overlaps communication with compute")]
-    pub fn connect(&self, host: HostMesh, deadline: Instant) -> Result<NcclMesh, Error> {
-        connect(&self.context, &self.former, host, Reduction::Fast, false, deadline)
-    }
-
-    /// A sum in tree order for `reduce_scatter_wave`, in the memory of this GPU.
-    #[deprecated(note = "use `all_to_all` and `job::tree::Counter`")]
-    #[must_use]
-    pub fn counter(&self, total: u32, length: usize) -> Counter {
-        Counter::on_device(total, length, Sums::new(&self.context))
     }
 }
 

@@ -60,7 +60,6 @@ impl Kernels {
     pub(super) fn load(compute: &Arc<Stream>) -> Result<Self, Error> {
         let names = [
             "elastic_add",
-            "elastic_widen",
             "elastic_sum_f32",
             "elastic_sum_bf16",
             "elastic_sum_f16",
@@ -82,15 +81,6 @@ impl Kernels {
         let arguments = [to.address, left.address, right.address, count as u64];
         // SAFETY: each view has `count` elements.
         unsafe { stream.launch(self.0.function("elastic_add")?, count, &arguments) }
-    }
-
-    /// Queues a cast from `bf16` to `f32`.
-    pub(super) fn widen(&self, stream: &Stream, to: Cuda, from: Cuda) -> Result<(), Error> {
-        assert_eq!(to.bytes, 2 * from.bytes, "operands have one length");
-        let count = to.bytes / size_of::<f32>();
-        let arguments = [to.address, from.address, count as u64];
-        // SAFETY: each view has `count` elements.
-        unsafe { stream.launch(self.0.function("elastic_widen")?, count, &arguments) }
     }
 
     /// Queues `to = sum(inputs) / divisor`, added in rank order. `to` may be this rank's input.

@@ -5,11 +5,11 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use super::{ffi::Device, gpu::Context, registry::Registry};
-use crate::collective::{
-    Cuda, Error,
-    api::buffer::{Memory, Place},
+use super::{
+    ffi::{Device, Stream},
+    gpu::Context,
 };
+use crate::collective::{Cuda, Error};
 
 /// A source of GPU memory, such as libtorch's caching allocator.
 pub trait DeviceAllocator: Send + Sync {
@@ -69,10 +69,6 @@ pub(super) enum Allocator {
     Framework(Arc<dyn DeviceAllocator>),
 }
 
-// A trait object would otherwise take these away from `Gpu` and `Counter`.
-impl std::panic::UnwindSafe for Allocator {}
-impl std::panic::RefUnwindSafe for Allocator {}
-
 impl fmt::Debug for Allocator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if matches!(self, Self::Driver) { "Driver" } else { "Framework" })
@@ -109,43 +105,31 @@ impl Allocation {
 }
 
 /// The memory of a [`Buffer`](crate::collective::Buffer) on a GPU.
-pub(super) struct DeviceBuffer {
-    registry: Arc<Registry>,
+pub(crate) struct DeviceBuffer {
+    compute: Arc<Stream>,
     memory: Allocation,
 }
 
 impl DeviceBuffer {
-    pub(super) fn zeroed(registry: &Arc<Registry>, bytes: usize) -> Result<Self, Error> {
-        let memory = Allocation::new(&registry.context, bytes)?;
+    pub(super) fn zeroed(context: &Context, bytes: usize) -> Result<Self, Error> {
+        let memory = Allocation::new(context, bytes)?;
         if bytes > 0 {
-            registry.context.compute.clear(memory.view())?;
+            context.compute.clear(memory.view())?;
         }
-        Ok(Self { registry: Arc::clone(registry), memory })
-    }
-}
-
-impl Memory for DeviceBuffer {
-    fn bytes(&self) -> &[u8] {
-        &[]
+        Ok(Self { compute: Arc::clone(&context.compute), memory })
     }
 
-    fn bytes_mut(&mut self) -> &mut [u8] {
-        &mut []
+    pub(crate) fn view(&self) -> Cuda<'_> {
+        self.memory.view()
     }
 
-    fn cuda(&self) -> Option<Cuda<'_>> {
-        Some(self.memory.view())
+    pub(crate) fn write(&mut self, from: &[u8]) -> Result<(), Error> {
+        self.compute.device().enter()?;
+        self.compute.write(self.view(), from)
     }
 
-    fn place(&mut self) -> Place<'_> {
-        Place::Cuda(self.memory.view())
-    }
-
-    fn write(&mut self, from: &[u8]) -> Result<(), Error> {
-        self.registry.idle_compute()?.write(self.memory.view(), from)
-    }
-
-    fn read(&self, to: &mut [u8]) -> Result<(), Error> {
-        self.registry.idle_compute()?.read(self.memory.view(), to)
+    pub(crate) fn read(&self, to: &mut [u8]) -> Result<(), Error> {
+        self.compute.device().enter()?;
+        self.compute.read(self.view(), to)
     }
 }

@@ -15,21 +15,17 @@ use super::{
     call_the_roll,
     comm::Comm,
     connect::Generation,
-    counter::reduce_wave,
     ffi::Stream,
     launch::{Completion, Launch},
-    memory::DeviceBuffer,
     ordered,
     registry::Registry,
     uneven,
 };
 use crate::collective::{
-    Buffer, Communicator, Counter, Cuda, Dtype, Error, HostMesh, Job, Partition, Recorder, Reduce,
-    Reduction, View, ViewMut,
+    Communicator, Cuda, Dtype, Error, HostMesh, Job, Partition, Recorder, Reduce, Reduction, View,
+    ViewMut,
     api::{
-        arguments::{
-            check_leaf, check_output, check_pieces, check_rank, check_splits, check_tails,
-        },
+        arguments::{check_output, check_pieces, check_rank, check_splits, check_tails},
         splits::bytes_of,
     },
     flight_recorder::State,
@@ -496,27 +492,6 @@ impl Communicator for NcclMesh {
         })
     }
 
-    #[allow(deprecated, reason = "forwards the call")]
-    fn reduce_scatter_wave(
-        &mut self,
-        leaf: Option<View>,
-        splits: &[Range<usize>],
-        sum: &mut Counter,
-        deadline: Instant,
-    ) -> Result<(), Error> {
-        if sum.device().is_none() {
-            return self.on_host(|host| host.reduce_scatter_wave(leaf, splits, sum, deadline));
-        }
-        let (rank, size) = (self.rank(), self.size());
-        let bytes = leaf.map_or(0, |leaf| leaf.size());
-        self.on_device(Op::ReduceScatterWave, bytes, deadline, |launch| {
-            let leaves = check_leaf(leaf.as_ref(), splits, sum, rank, size)?;
-            let dtype = launch.host.wave_dtype(leaf, leaves, deadline)?;
-            let leaf = leaf.map(|leaf| launch.place(leaf)).transpose()?;
-            reduce_wave(launch, leaves, dtype, leaf, &in_bytes(dtype, splits), sum)
-        })
-    }
-
     fn barrier(&mut self, deadline: Instant) -> Result<(), Error> {
         self.synchronize(deadline)?;
         self.on_host(|host| host.barrier(deadline))
@@ -548,18 +523,12 @@ impl Communicator for NcclMesh {
         Ok(meshes.into_iter().map(|mesh| Box::new(mesh) as _).collect())
     }
 
-    fn allocate(&mut self, dtype: Dtype, elements: usize, _: Instant) -> Result<Buffer, Error> {
-        self.operate(Op::Allocate, State::Done, |_, registry, _| {
-            Ok(Buffer::new(dtype, DeviceBuffer::zeroed(registry, elements * dtype.size())?))
-        })
-    }
-
     fn is_stream_ordered(&self) -> bool {
         true
     }
 
     fn defer_waits(&mut self, guards: Sender<Box<dyn Send>>) {
-        self.deferred = self.generation.overlaps.then_some(guards);
+        self.deferred = Some(guards);
     }
 
     fn enqueue(&mut self, job: Job) {

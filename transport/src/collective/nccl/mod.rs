@@ -36,7 +36,6 @@
 mod aborting;
 mod comm;
 mod connect;
-mod counter;
 mod defaults;
 mod download;
 mod fault;
@@ -64,13 +63,13 @@ use std::{
 
 use super::{Error, HostMesh, host::wire::frame::Op};
 
-pub(super) use counter::Sums;
 pub use defaults::{nccl_defaults, nccl_start_advice};
 pub use download::{CopyGuard, CopyStream};
 pub use fault::{GpuFault, is_remote_error};
 pub use gpu::{Gpu, GpuProperties, Libraries, driver_error, driver_version};
 pub use interface::nccl_interface;
 pub use kernels::Module;
+pub(super) use memory::DeviceBuffer;
 pub use memory::{DeviceAllocator, DeviceBlock, Pinned};
 pub use mesh::NcclMesh;
 pub use pair::Pair;

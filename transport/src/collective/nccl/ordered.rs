@@ -71,7 +71,7 @@ pub(super) fn reduce_scatter_tree(
 ///
 /// After each round, `combine` gets a range of this rank's split and that range of all inputs
 /// in rank order. The scratch has a row for each input, and then `spare` more.
-pub(super) fn exchange(
+fn exchange(
     launch: &mut Launch<'_>,
     own: &[Cuda],
     counts: &[usize],

@@ -17,7 +17,6 @@ pub fn wrong_reduction_kernel(gpu: &Gpu) -> Result<Option<&'static str>, Error> 
     let context = &gpu.context;
     let results = [
         ("elastic_add", adds(context)?),
-        ("elastic_widen", widens(context)?),
         ("elastic_sum_f32", sums(context, |value| value)?),
         ("elastic_sum_bf16", sums(context, bf16::from_f32)?),
         ("elastic_sum_f16", sums(context, f16::from_f32)?),
@@ -33,13 +32,6 @@ fn adds(context: &Context) -> Result<bool, Error> {
     writes(context, &expected, |to| {
         context.kernels.add(&context.compute, to, left.view(), right.view())
     })
-}
-
-fn widens(context: &Context) -> Result<bool, Error> {
-    let narrow = values(0, bf16::from_f32);
-    let expected = Vec::from_iter(narrow.iter().map(|value| value.to_f32()));
-    let from = upload(context, &narrow)?;
-    writes(context, &expected, |to| context.kernels.widen(&context.compute, to, from.view()))
 }
 
 fn sums<T: Element>(context: &Context, cast: fn(f32) -> T) -> Result<bool, Error> {

@@ -1,5 +1,4 @@
 //! The arithmetic of reductions: in rank order, and in tree order (TRAJ-1).
 
-pub(crate) mod counter;
 pub(crate) mod kernels;
 pub mod tree;

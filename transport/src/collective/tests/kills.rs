@@ -28,16 +28,10 @@ struct Work {
 }
 
 impl Work {
-    const KINDS: usize = 9;
+    const KINDS: usize = 8;
 
-    /// Once, and whether the result is right. A shared buffer lives as long as its
-    /// mesh: there is one.
-    fn once(
-        self,
-        mesh: &mut dyn Communicator,
-        shared: &mut Option<Buffer>,
-        limit: Instant,
-    ) -> Result<bool, Error> {
+    /// Once, and whether the result is right.
+    fn once(self, mesh: &mut dyn Communicator, limit: Instant) -> Result<bool, Error> {
         let (rank, size, elements) = (mesh.rank(), mesh.size(), self.elements);
         let mut buffer = vec![(rank + 1) as f32; elements];
         let sum = (size * (size + 1) / 2) as f32;
@@ -76,25 +70,14 @@ impl Work {
                 all(&out, sum)
             }
             6 => mesh.all_gather_bytes(&[rank as u8; 64], 64, limit)?[VICTIM] == [VICTIM as u8; 64],
-            7 => mesh.barrier(limit).map(|()| true)?,
-            _ => {
-                // Reduced where it lies.
-                let shared = match shared {
-                    Some(shared) => shared,
-                    None => shared.insert(mesh.allocate(Dtype::F32, elements, limit)?),
-                };
-                shared.typed_mut::<f32>()?.fill((rank + 1) as f32);
-                mesh.all_reduce(Reduce::Sum, shared.view_mut(), limit)?;
-                all(shared.typed()?, sum)
-            }
+            _ => mesh.barrier(limit).map(|()| true)?,
         })
     }
 
     /// Until it fails; a wrong result is a panic.
     fn until_error(self, mesh: &mut dyn Communicator, limit: Duration) -> Error {
-        let mut shared = None;
         loop {
-            match self.once(mesh, &mut shared, Instant::now() + limit) {
+            match self.once(mesh, Instant::now() + limit) {
                 Ok(right) => assert!(right, "a wrong result of {self:?}"),
                 Err(error) => return error,
             }
@@ -268,7 +251,7 @@ fn whoever_is_killed_whenever_is_named_and_nothing_leaks() {
 
 #[test]
 fn a_stopped_rank_is_named_and_does_no_harm_when_it_wakes() {
-    let works = [0, 2, 5, 8].map(|kind| (kind, Way::Memory)).into_iter();
+    let works = [0, 2, 5].map(|kind| (kind, Way::Memory)).into_iter();
     let works = works.chain([(0, Way::Tcp), (5, Way::Tcp), (0, Way::Encrypted)]);
     for (number, (kind, way)) in works.enumerate() {
         let meshes = listeners(way);
@@ -295,7 +278,7 @@ fn a_stopped_rank_is_named_and_does_no_harm_when_it_wakes() {
                     }
                 }
                 let pair = Work { kind: 0, elements: 50_000 };
-                assert!(pair.once(&mut mesh, &mut None, soon()).unwrap(), "a wrong sum at {at}");
+                assert!(pair.once(&mut mesh, soon()).unwrap(), "a wrong sum at {at}");
             }
         });
         let end = victim.line("end ");

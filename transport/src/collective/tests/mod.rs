@@ -1,7 +1,5 @@
 //! Meshes of threads over loopback.
 
-#![allow(deprecated, reason = "deprecated operations are still tested")]
-
 use std::{
     net::SocketAddr,
     time::{Duration, Instant},

@@ -4,7 +4,6 @@
 use std::ops::Range;
 
 use half::{bf16, f16};
-use job_types::shares::TreeNode;
 use proptest::prelude::*;
 
 use super::*;
@@ -104,13 +103,6 @@ fn check(way: Way, ranks: usize, dtype: Dtype, elements: usize, root: usize) {
             let mut buffer = values(dtype, rank, elements);
             mesh.all_reduce(how, buffer.view_mut(), soon()).unwrap();
             close(&wide(buffer.view()), expected, dtype, &what("all_reduce"));
-
-            // The same bits from buffers that all ranks have mapped.
-            let mut shared = mesh.allocate(dtype, elements, soon()).unwrap();
-            shared.view_mut().host().unwrap().copy_from_slice(own.view().host().unwrap());
-            mesh.all_reduce(how, shared.view_mut(), soon()).unwrap();
-            let (one, two) = (shared.view().host().unwrap(), buffer.view().host().unwrap());
-            assert!(one == two, "{}", what("all_reduce of a shared buffer"));
 
             let mut part = Buffer::ordinary(dtype, splits[rank].len());
             mesh.reduce_scatter(how, own.view(), &splits, part.view_mut(), soon()).unwrap();
@@ -231,44 +223,6 @@ fn campaign_any_operation_is_that_of_the_reference() {
     check_drawn(48);
 }
 
-/// TRAJ-1, the strided form: any number of leaves over any number of ranks.
-#[track_caller]
-fn check_waves(way: Way, ranks: usize, total: u32, elements: usize) {
-    let value = |leaf: u32, at: usize| (f64::from(leaf + 1) * 0.37 + at as f64 * 0.11).sin() as f32;
-    let leaf = |leaf: u32| (0..elements).map(|at| value(leaf, at)).collect::<Vec<_>>();
-    let leaves: Vec<_> = (0..total).map(leaf).collect();
-    let nodes: Vec<_> = (0..total).map(|index| TreeNode { level: 0, index }).collect();
-    let pieces: Vec<_> = nodes.into_iter().zip(leaves.iter().map(Vec::as_slice)).collect();
-    let mut expected = vec![0.0; elements];
-    tree::combine(total, &pieces, &mut expected).unwrap();
-    let splits = uneven(ranks, elements);
-    way.with_ranks(ranks, |mut mesh| {
-        let rank = mesh.rank();
-        let mut sum = Counter::new(total, splits[rank].len());
-        while sum.next() < total {
-            let leaf = leaves.get(sum.next() as usize + rank).map(View::from);
-            mesh.reduce_scatter_wave(leaf, &splits, &mut sum, soon()).unwrap();
-        }
-        let mut out = vec![0.0; splits[rank].len()];
-        sum.finish(&mut out).unwrap();
-        let bits = |values: &[f32]| values.iter().map(|v| v.to_bits()).collect::<Vec<_>>();
-        let part = &expected[splits[rank].clone()];
-        assert_eq!(bits(&out), bits(part), "{total} leaves over {ranks} ranks, {way:?}");
-    });
-}
-
-#[test]
-fn strided_waves_have_the_bits_of_the_sequential_tree() {
-    for way in Way::ALL {
-        for total in [1, 2, 3, 5, 8, 13, 16, 21] {
-            for ranks in [1, 2, 3, 4, 7] {
-                check_waves(way, ranks, total, 301);
-            }
-        }
-        check_waves(way, 3, 7, 200_003);
-    }
-}
-
 #[test]
 fn sub_communicators_of_a_mesh_are_made_together_and_name_ranks_of_the_mesh() {
     for way in Way::ALL {
@@ -309,10 +263,9 @@ fn a_rank_that_shares_no_memory_is_reached_over_tcp() {
         let shares: Vec<_> = (0..3).map(|rank| mesh.shares_memory_with(rank)).collect();
         let expected = [[false, false, true], [false; 3], [true, false, false]];
         assert_eq!(shares, expected[mesh.rank()]);
-        let mut buffer = mesh.allocate(Dtype::F32, 100_000, soon()).unwrap();
-        buffer.typed_mut::<f32>().unwrap().fill(mesh.rank() as f32);
-        mesh.all_reduce(Reduce::Sum, buffer.view_mut(), soon()).unwrap();
-        buffer.typed::<f32>().unwrap().to_vec()
+        let mut buffer = vec![mesh.rank() as f32; 100_000];
+        mesh.all_reduce(Reduce::Sum, ViewMut::of(&mut buffer), soon()).unwrap();
+        buffer
     });
     assert!(sums.iter().flatten().all(|sum| *sum == 3.0));
 }

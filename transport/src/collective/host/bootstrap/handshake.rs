@@ -24,7 +24,7 @@ pub(crate) const ANSWER: usize = 80;
 pub(crate) const CONFIRM: usize = 32;
 
 const MAGIC: [u8; 8] = *b"elasmesh";
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 /// Marks a hello that TLS follows. 1 was an earlier record format, and is refused.
 const TLS: u8 = 2;
 const NONCE: usize = 32;
@@ -89,17 +89,14 @@ impl Key {
         self.mac(label, parts).verify_slice(mac).is_ok()
     }
 
-    /// What a rank shows at the door of this name, at its mesh's meeting of this
-    /// number.
-    pub(crate) fn proof(&self, round: u64, rank: usize, door: &[u8; 16]) -> [u8; MAC] {
-        let (round, rank) = (round.to_le_bytes(), (rank as u64).to_le_bytes());
-        self.sign(b"elastic mesh memory", &[&round, &rank, door])
+    /// What a rank shows at the door of this name.
+    pub(crate) fn proof(&self, rank: usize, door: &[u8; 16]) -> [u8; MAC] {
+        self.sign(b"elastic mesh memory", &[&(rank as u64).to_le_bytes(), door])
     }
 
     /// Whether it is that, in constant time.
-    pub(crate) fn proves(&self, round: u64, rank: usize, door: &[u8; 16], proof: &[u8]) -> bool {
-        let (round, rank) = (round.to_le_bytes(), (rank as u64).to_le_bytes());
-        self.verify(b"elastic mesh memory", &[&round, &rank, door], proof)
+    pub(crate) fn proves(&self, rank: usize, door: &[u8; 16], proof: &[u8]) -> bool {
+        self.verify(b"elastic mesh memory", &[&(rank as u64).to_le_bytes(), door], proof)
     }
 
     /// The key of a mesh that is split off this one's.

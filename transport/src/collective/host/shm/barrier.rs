@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{Door, Mapping, Neighbour, Region, Rings, SAID, come};
+use super::{Mapping, Rings, SAID, come};
 use crate::collective::{
     Error,
     host::wire::{
@@ -34,23 +34,17 @@ const LINE: usize = 64;
 const AWAKE: Duration = Duration::from_millis(1);
 
 /// What a rank says besides the meeting's number.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Errand {
     /// Bytes of its operand.
     pub(crate) bytes: u64,
-    /// Which shared region this lies in, from 1 on, and where; zeros for ordinary memory.
-    pub(crate) region: u64,
-    pub(crate) offset: u64,
+    /// In a tree sum, a checksum of how it divides the micro-batches. Otherwise zero.
+    pub(crate) shares: u64,
 }
 
 /// What the ranks of a mesh have in common when all are on one machine.
 pub(crate) struct Local {
     pub(crate) rank: usize,
-    pub(crate) door: Door,
-    pub(crate) neighbours: Vec<Neighbour>,
-    /// How often files were handed over.
-    pub(crate) deliveries: u64,
-    pub(crate) regions: Vec<Arc<Region>>,
     /// Every rank's segment.
     pub(crate) segments: Vec<Arc<Mapping>>,
     /// How often all have met.
@@ -60,33 +54,14 @@ pub(crate) struct Local {
     pub(crate) awake: Duration,
     /// Rounds that went over the stages so far.
     pub(crate) rounds: u64,
-    /// Pieces of work that were given out so far.
-    pub(crate) taken: u64,
 }
 
 /// Until all have come.
 struct Arrivals<'a>(&'a Local);
 
 impl Local {
-    pub(crate) fn new(
-        rank: usize,
-        door: Door,
-        neighbours: Vec<Neighbour>,
-        segments: Vec<Arc<Mapping>>,
-    ) -> Self {
-        Self {
-            rank,
-            door,
-            neighbours,
-            deliveries: 0,
-            regions: Vec::new(),
-            segments,
-            meetings: 0,
-            met: Instant::now(),
-            awake: AWAKE,
-            rounds: 0,
-            taken: 0,
-        }
+    pub(crate) fn new(rank: usize, segments: Vec<Arc<Mapping>>) -> Self {
+        Self { rank, segments, meetings: 0, met: Instant::now(), awake: AWAKE, rounds: 0 }
     }
 
     /// A word of what a rank says in the present meeting; the first is its number.
@@ -96,8 +71,8 @@ impl Local {
 
     /// What a rank said in the last meeting.
     pub(crate) fn errand(&self, rank: usize) -> Errand {
-        let [bytes, region, offset] = [2, 3, 4].map(|at| self.word(rank, at).load(Relaxed));
-        Errand { bytes, region, offset }
+        let [bytes, shares] = [2, 3].map(|at| self.word(rank, at).load(Relaxed));
+        Errand { bytes, shares }
     }
 
     /// Whether the others come while this rank stays awake. Who has just met is at the same
@@ -123,7 +98,7 @@ impl Local {
     ) -> Result<(), Error> {
         wire.abort.check()?;
         self.meetings += 1;
-        let own = [u64::from(wire.kind), errand.bytes, errand.region, errand.offset];
+        let own = [u64::from(wire.kind), errand.bytes, errand.shares];
         (1..).zip(own).for_each(|(at, word)| self.word(self.rank, at).store(word, Relaxed));
         let others = || (0..self.segments.len()).filter(|other| *other != self.rank);
         let words = others().map(|other| self.word(other, 0));

@@ -7,7 +7,7 @@ use std::{
     ops::Range,
     os::fd::{AsFd, OwnedFd},
     ptr::NonNull,
-    sync::{Arc, atomic::AtomicU64},
+    sync::atomic::AtomicU64,
 };
 
 use rustix::{
@@ -15,8 +15,6 @@ use rustix::{
     io::Errno,
     mm::{MapFlags, ProtFlags, mmap, munmap},
 };
-
-use crate::collective::api::buffer::Memory;
 
 /// A shared mapping of a whole memory file.
 #[derive(Debug)]
@@ -56,16 +54,6 @@ impl Mapping {
         let start = unsafe { mmap(std::ptr::null_mut(), length, protection, flags, &file, 0) }?;
         let start = NonNull::new(start.cast()).ok_or(Errno::INVAL)?;
         Ok(Self { start, length })
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.length
-    }
-
-    /// The place of some memory in this mapping, if it is inside.
-    pub(crate) fn offset_of(&self, bytes: &[u8]) -> Option<usize> {
-        let at = bytes.as_ptr().addr().checked_sub(self.start.addr().get())?;
-        (at + bytes.len() <= self.length).then_some(at)
     }
 
     /// The word at this offset, a multiple of 8.
@@ -110,18 +98,6 @@ impl Mapping {
         unsafe { std::slice::from_raw_parts(self.start.as_ptr().add(at), length) }
     }
 
-    /// A range of the mapping, to write.
-    ///
-    /// # Safety
-    /// For as long as the slice lives, nobody else reads or writes the range, as
-    /// far as they keep to the protocol.
-    #[expect(clippy::mut_from_ref, reason = "as of a cell: exclusive by protocol, not by borrow")]
-    unsafe fn slice_mut(&self, at: usize, length: usize) -> &mut [u8] {
-        self.check(at, length);
-        // SAFETY: inside the mapping; see above.
-        unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr().add(at), length) }
-    }
-
     fn check(&self, at: usize, length: usize) {
         let end = at.checked_add(length);
         assert!(end.is_some_and(|end| end <= self.length), "{at}+{length} of {}", self.length);
@@ -133,34 +109,6 @@ impl Drop for Mapping {
         // SAFETY: this mapping was made by `new`, and all borrows of it end with
         // it. A failure would only leave it mapped.
         let _ = unsafe { munmap(self.start.as_ptr().cast(), self.length) };
-    }
-}
-
-/// This rank's part of a region, as the memory of the one buffer that has it.
-/// Between operations nobody else accesses it; in an operation, which borrows
-/// the buffer, peers do.
-pub(super) struct Exclusive {
-    memory: Arc<Mapping>,
-    bytes: usize,
-}
-
-impl Exclusive {
-    pub(super) fn new(memory: Arc<Mapping>, bytes: usize) -> Self {
-        memory.check(0, bytes);
-        Self { memory, bytes }
-    }
-}
-
-impl Memory for Exclusive {
-    fn bytes(&self) -> &[u8] {
-        // SAFETY: peers write here only in operations that borrow the buffer
-        // mutably.
-        unsafe { self.memory.slice(0, self.bytes) }
-    }
-
-    fn bytes_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as above, and no other borrow of the only buffer exists.
-        unsafe { self.memory.slice_mut(0, self.bytes) }
     }
 }
 

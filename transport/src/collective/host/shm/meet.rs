@@ -94,11 +94,12 @@ impl Door {
     }
 
     /// Hands these files to every neighbour and returns theirs, in the order of
-    /// the neighbours. `round` tells the meetings of a mesh apart.
+    /// the neighbours.
     pub(crate) fn meet(
         &self,
         wire: &mut Wire,
-        (key, rank, round): (&Key, usize, u64),
+        key: &Key,
+        rank: usize,
         neighbours: &[Neighbour],
         files: &[OwnedFd],
         deadline: Instant,
@@ -114,7 +115,7 @@ impl Door {
                 error => error,
             })?;
             to_call.retain(|neighbour| {
-                let proof = key.proof(round, rank, &neighbour.name);
+                let proof = key.proof(rank, &neighbour.name);
                 let called = call(neighbour, rank, &proof, files);
                 refused = refused.take().or_else(|| called.err().and_then(Error::exhausted));
                 called.is_err()
@@ -138,7 +139,7 @@ impl Door {
                 Ok((message, files)) => {
                     let from = neighbours.iter().position(|neighbour| {
                         message[..4] == (neighbour.rank as u32).to_le_bytes()
-                            && key.proves(round, neighbour.rank, &self.name, &message[4..])
+                            && key.proves(neighbour.rank, &self.name, &message[4..])
                     });
                     if let Some(from) = from {
                         left[from] = Some(files);

@@ -4,14 +4,11 @@
 //! ME-1: the memory is made for one mesh and goes with it. A rank that was
 //! stopped and wakes up writes into memory that nobody looks at any more.
 
-mod allocate;
 pub(crate) mod barrier;
 mod bell;
-mod direct;
 mod ffi;
 mod meet;
 mod neighbours;
-mod region;
 mod ring;
 mod staged;
 
@@ -25,7 +22,6 @@ use crate::collective::{Error, host::bootstrap::dial::Wake};
 pub(crate) use bell::come;
 pub(crate) use ffi::{Mapping, memory_file};
 pub(crate) use meet::{Door, HOST, NAME, Neighbour, host};
-pub(crate) use region::Region;
 pub(crate) use ring::Broken;
 
 /// Bytes of a ring. With four ranks, twelve rings stay in the caches of two
@@ -44,9 +40,6 @@ const MARK: usize = 0;
 
 /// Offset of what a rank says in meetings, within the first page.
 pub(crate) const SAID: usize = 128;
-
-/// Offset of a number that all ranks count on, in the segment of the first.
-pub(crate) const TAKEN: usize = 256;
 
 /// Offset of the stage, on which a rank shows the others its data, and the bytes of
 /// each of its two halves: what all ranks work on at a time fits into fast caches.

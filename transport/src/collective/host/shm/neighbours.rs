@@ -60,10 +60,10 @@ impl HostMesh {
             }
         }
         // Operations without frames are for meshes that are on one machine.
-        if let (Some(segment), Some(door), true) = (&found.segment, door, whole) {
+        if let (Some(segment), true) = (&found.segment, whole) {
             let rank = self.rank();
             segments.insert(rank, Arc::clone(segment.memory()));
-            self.local = Some(Local::new(rank, door, neighbours, segments));
+            self.local = Some(Local::new(rank, segments));
         }
         self.wire.segment = found.segment;
         // Those of a part share the processors with all ranks of the generation.
@@ -89,8 +89,8 @@ impl HostMesh {
         });
         // A rank without memory says so at every door, or they would wait.
         let files = own.as_ref().map_or(&[][..], |(_, files)| files);
-        let who = (&self.origin.key, rank, 0);
-        let theirs = door.meet(&mut self.wire, who, neighbours, files, deadline)?;
+        let theirs =
+            door.meet(&mut self.wire, &self.origin.key, rank, neighbours, files, deadline)?;
         let (segment, _) = match own {
             Ok(own) => own,
             Err(error) => {

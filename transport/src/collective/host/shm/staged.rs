@@ -1,5 +1,4 @@
-//! All-reduce of ordinary memory among the ranks of one machine, through the stage
-//! that each shares.
+//! All-reduce among the ranks of one machine, through the stage that each shares.
 //!
 //! A buffer is reduced in rounds, and of a round every rank owns a part. Each puts
 //! the others' parts on its stage, each reduces its own from all stages into its
@@ -88,7 +87,7 @@ impl Local {
         (bytes * times * (ranks - 1) / ranks) as u64
     }
 
-    /// All-reduce of a buffer, wherever it lies.
+    /// All-reduce in rank order.
     pub(crate) fn reduce(
         &mut self,
         wire: &mut Wire,
@@ -96,15 +95,9 @@ impl Local {
         buffer: &mut [u8],
         deadline: Instant,
     ) -> Result<(), Error> {
-        let errand = self.find(buffer);
+        let errand = Errand { bytes: buffer.len() as u64, shares: 0 };
         if buffer.len() <= SMALL {
             return self.reduce_at_once(wire, what, buffer, errand, deadline);
-        }
-        if !self.regions.is_empty() {
-            self.meet(wire, what.0, errand, deadline)?;
-            if let Some(places) = self.found() {
-                return self.reduce_directly(wire, what, &places, buffer.len(), deadline);
-            }
         }
         self.reduce_in_rounds(wire, what, buffer, None, errand, deadline)
     }
@@ -128,7 +121,7 @@ impl Local {
         let checksum = counts
             .iter()
             .fold(0, |sum: u64, count| sum.wrapping_mul(67).wrapping_add(*count as u64));
-        let errand = Errand { bytes: size_of_val(out) as u64, region: 0, offset: checksum };
+        let errand = Errand { bytes: size_of_val(out) as u64, shares: checksum };
         let pieces = Pieces {
             own,
             counts,

@@ -42,10 +42,8 @@ pub(crate) enum Op {
     AllToAll,
     ReduceScatter,
     AllReduce,
-    ReduceScatterWave,
     Connect,
     Split,
-    Allocate,
     /// Who is still there, after a device did not finish in time.
     Synchronize,
     /// Of a device: over the host it is a reduce-scatter.
@@ -70,7 +68,7 @@ pub(crate) struct Header {
 }
 
 impl Op {
-    const ALL: [Self; 19] = [
+    const ALL: [Self; 17] = [
         Self::AllGatherBytes,
         Self::AllGather,
         Self::ReduceScatterTree,
@@ -81,10 +79,8 @@ impl Op {
         Self::AllToAll,
         Self::ReduceScatter,
         Self::AllReduce,
-        Self::ReduceScatterWave,
         Self::Connect,
         Self::Split,
-        Self::Allocate,
         Self::Synchronize,
         Self::Reduce,
         Self::Fault,
@@ -104,10 +100,8 @@ impl Op {
             Self::AllToAll => "all_to_all",
             Self::ReduceScatter => "reduce_scatter",
             Self::AllReduce => "all_reduce",
-            Self::ReduceScatterWave => "reduce_scatter_wave",
             Self::Connect => "connect",
             Self::Split => "split",
-            Self::Allocate => "allocate",
             Self::Synchronize => "synchronize",
             Self::Reduce => "reduce",
             Self::Fault => "fault",
