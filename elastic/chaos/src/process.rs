@@ -7,6 +7,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use procfs::process::{self as proc, all_processes};
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     process::{PidfdFlags, pidfd_open},
@@ -65,32 +66,30 @@ pub fn send(found: Option<Process>, signal: Signal) -> bool {
 #[must_use]
 pub fn processes(folder: &Path) -> Vec<Process> {
     let mark = format!("{MARK}={}", folder.display());
-    pids().filter_map(|pid| look(pid, &mark)).collect()
+    all().filter_map(|process| look(&process, &mark)).collect()
 }
 
-fn pids() -> impl Iterator<Item = i32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+fn all() -> impl Iterator<Item = proc::Process> {
+    all_processes().into_iter().flatten().flatten()
 }
 
 /// Zombies whose parent is one of these.
 pub(super) fn zombies(parents: &[Pid]) -> Vec<Pid> {
-    let unwaited = |pid: &i32| {
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-        let parent = number(&status, "PPid:").and_then(|parent| i32::try_from(parent).ok());
-        let parent = parent.is_some_and(|parent| parents.contains(&Pid::from_raw(parent)));
-        parent && status.contains("State:\tZ")
-    };
-    pids().filter(unwaited).map(Pid::from_raw).collect()
+    all()
+        .filter_map(|process| process.stat().ok())
+        .filter(|stat| stat.state == 'Z' && parents.contains(&Pid::from_raw(stat.ppid)))
+        .map(|stat| Pid::from_raw(stat.pid))
+        .collect()
 }
 
-fn look(pid: i32, mark: &str) -> Option<Process> {
-    let file = |name: &str| fs::read(format!("/proc/{pid}/{name}")).ok();
+fn look(process: &proc::Process, mark: &str) -> Option<Process> {
+    // As bytes, since arguments need not be UTF-8.
+    let file = |name: &str| fs::read(format!("/proc/{}/{name}", process.pid)).ok();
     let marked = file("environ")?.split(|byte| *byte == 0).any(|pair| pair == mark.as_bytes());
     if !marked {
         return None;
     }
-    let status = String::from_utf8(file("status")?).ok()?;
+    let parent = Pid::from_raw(process.stat().ok()?.ppid);
     let command = file("cmdline")?;
     let mut words = command.split(|byte| *byte == 0).map(String::from_utf8_lossy);
     let role = match words.find(|word| word == "--node-id" || word == "--standalone").as_deref() {
@@ -98,11 +97,5 @@ fn look(pid: i32, mark: &str) -> Option<Process> {
         Some(_) => Role::Launcher,
         None => Role::Worker,
     };
-    let parent = Pid::from_raw(i32::try_from(number(&status, "PPid:")?).ok()?);
-    Some(Process { pid: Pid::from_raw(pid), parent, role })
-}
-
-pub(super) fn number(status: &str, key: &str) -> Option<u64> {
-    let line = status.lines().find_map(|line| line.strip_prefix(key))?;
-    line.split_whitespace().next()?.parse().ok()
+    Some(Process { pid: Pid::from_raw(process.pid), parent, role })
 }

@@ -4,10 +4,14 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    path::Path,
 };
 
-use super::process::{Process, number};
+use procfs::{
+    net::TcpState,
+    process::{self as proc, FDTarget},
+};
+
+use super::process::Process;
 
 /// What one process holds.
 #[derive(Clone, Debug, Default)]
@@ -25,40 +29,41 @@ pub struct Resources {
 /// A socket of the kernel's tables.
 #[derive(Clone, Debug)]
 struct Socket {
-    kind: String,
+    kind: &'static str,
     port: Option<u16>,
 }
 
 /// Sockets by inode.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Sockets(BTreeMap<u64, Socket>);
 
 impl Process {
     /// What it holds now; `None` when it is gone.
     #[must_use]
     pub fn resources(&self) -> Option<Resources> {
-        let folder = format!("/proc/{}", self.pid);
-        let sockets = Sockets::of(&folder);
+        let process = self.open()?;
+        let sockets = Sockets::of(&process);
         let mut found = Resources::default();
-        for link in links(&folder)? {
-            *found.descriptors.entry(sockets.kind(&link)).or_default() += 1;
+        for descriptor in process.fd().ok()?.flatten() {
+            *found.descriptors.entry(sockets.kind(&descriptor.target).into()).or_default() += 1;
         }
-        for task in fs::read_dir(format!("{folder}/task")).ok()?.flatten() {
-            let name = fs::read_to_string(task.path().join("comm")).unwrap_or_default();
-            *found.threads.entry(name.trim().to_owned()).or_default() += 1;
+        for task in process.tasks().ok()?.flatten() {
+            let name = task.stat().map(|stat| stat.comm).unwrap_or_default();
+            *found.threads.entry(name).or_default() += 1;
         }
-        let maps = fs::read_to_string(format!("{folder}/maps")).ok()?;
+        let maps = fs::read_to_string(format!("/proc/{}/maps", self.pid)).ok()?;
         let shared =
             |line: &&str| ["/memfd:", "/dev/shm/", "/SYSV"].iter().any(|at| line.contains(at));
         found.shared = maps.lines().filter(shared).count();
-        found.kib = number(&fs::read_to_string(format!("{folder}/status")).ok()?, "VmRSS:")?;
-        Some(found)
+        found.kib = process.statm().ok()?.resident * procfs::page_size() / 1024;
+        // A zombie has no memory.
+        (found.kib > 0).then_some(found)
     }
 
     /// Ports on which it listens or that its datagram sockets have.
     #[must_use]
     pub fn ports(&self) -> BTreeSet<u16> {
-        let sockets = Sockets::of(&format!("/proc/{}", self.pid));
+        let sockets = self.open().as_ref().map(Sockets::of).unwrap_or_default();
         let own = self.socket_inodes().filter_map(|inode| sockets.0.get(&inode));
         own.filter(|socket| socket.kind == "tcp listening" || socket.kind == "udp")
             .filter_map(|socket| socket.port)
@@ -66,7 +71,15 @@ impl Process {
     }
 
     pub(crate) fn socket_inodes(&self) -> impl Iterator<Item = u64> {
-        links(&format!("/proc/{}", self.pid)).into_iter().flatten().filter_map(|link| inode(&link))
+        let descriptors = self.open().and_then(|process| process.fd().ok());
+        descriptors.into_iter().flatten().flatten().filter_map(|it| match it.target {
+            FDTarget::Socket(inode) => Some(inode),
+            _ => None,
+        })
+    }
+
+    fn open(&self) -> Option<proc::Process> {
+        proc::Process::new(self.pid.as_raw()).ok()
     }
 }
 
@@ -107,7 +120,7 @@ impl Sockets {
     /// Of this machine.
     #[must_use]
     pub fn all() -> Self {
-        Self::of("/proc/self")
+        proc::Process::myself().as_ref().map(Self::of).unwrap_or_default()
     }
 
     /// Connections at these ports that no process owns, those aside that the
@@ -120,63 +133,39 @@ impl Sockets {
     }
 
     /// As a process sees them, whose network may be its own.
-    fn of(process: &str) -> Self {
+    fn of(process: &proc::Process) -> Self {
         let mut sockets = BTreeMap::new();
-        for table in ["tcp", "tcp6", "udp", "udp6"] {
-            let text = fs::read_to_string(format!("{process}/net/{table}")).unwrap_or_default();
-            for line in text.lines().skip(1) {
-                let words: Vec<&str> = line.split_whitespace().collect();
-                let word = |at: usize| words.get(at).copied().unwrap_or_default();
-                let (address, state, inode) = (word(1), word(3), word(9));
-                let port = address.rsplit(':').next();
-                let port = port.and_then(|port| u16::from_str_radix(port, 16).ok());
-                let kind = match state {
-                    _ if table.starts_with("udp") => "udp",
-                    TIME_WAIT => continue,
-                    LISTEN => "tcp listening",
-                    _ => "tcp",
-                };
-                if let Ok(inode) = inode.parse() {
-                    // Orphans of the kernel have inode 0 in common.
-                    let key = if inode == 0 { u64::MAX - sockets.len() as u64 } else { inode };
-                    sockets.insert(key, Socket { kind: kind.into(), port });
-                }
-            }
+        let mut add = |inode: u64, kind: &'static str, port: Option<u16>| {
+            // Orphans of the kernel have inode 0 in common.
+            let key = if inode == 0 { u64::MAX - sockets.len() as u64 } else { inode };
+            sockets.insert(key, Socket { kind, port });
+        };
+        for tcp in [process.tcp(), process.tcp6()].into_iter().flatten().flatten() {
+            let kind = match tcp.state {
+                TcpState::TimeWait => continue,
+                TcpState::Listen => "tcp listening",
+                _ => "tcp",
+            };
+            add(tcp.inode, kind, Some(tcp.local_address.port()));
         }
-        let unix = fs::read_to_string(format!("{process}/net/unix")).unwrap_or_default();
-        for line in unix.lines().skip(1) {
-            if let Some(inode) = line.split_whitespace().nth(6).and_then(|word| word.parse().ok()) {
-                sockets.insert(inode, Socket { kind: "unix".into(), port: None });
-            }
+        for udp in [process.udp(), process.udp6()].into_iter().flatten().flatten() {
+            add(udp.inode, "udp", Some(udp.local_address.port()));
+        }
+        for unix in process.unix().unwrap_or_default() {
+            add(unix.inode, "unix", None);
         }
         Self(sockets)
     }
 
-    fn kind(&self, link: &str) -> String {
-        if let Some(inode) = inode(link) {
-            return self.0.get(&inode).map_or_else(|| "socket".into(), |found| found.kind.clone());
-        }
-        match link.strip_prefix("anon_inode:") {
-            Some(kind) => kind.trim_matches(['[', ']']).to_owned(),
-            None if link.starts_with("pipe:") => "pipe".into(),
-            None if link.starts_with("/memfd:") => "memfd".into(),
-            None => "file".into(),
+    fn kind<'a>(&self, target: &'a FDTarget) -> &'a str {
+        match target {
+            FDTarget::Socket(inode) => self.0.get(inode).map_or("socket", |found| found.kind),
+            FDTarget::AnonInode(kind) => kind.trim_matches(['[', ']']),
+            FDTarget::Pipe(_) => "pipe",
+            FDTarget::MemFD(_) => "memfd",
+            _ => "file",
         }
     }
-}
-
-/// States of the kernel's table.
-const LISTEN: &str = "0A";
-const TIME_WAIT: &str = "06";
-
-fn links(folder: &str) -> Option<Vec<String>> {
-    let entries = fs::read_dir(Path::new(folder).join("fd")).ok()?.flatten();
-    let links = entries.filter_map(|entry| fs::read_link(entry.path()).ok());
-    Some(links.map(|link| link.to_string_lossy().into_owned()).collect())
-}
-
-fn inode(link: &str) -> Option<u64> {
-    link.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
 }
 
 /// Shared memory of this machine that outlives processes: files of `/dev/shm` and

@@ -3,8 +3,7 @@
 
 use std::{
     collections::HashMap,
-    fs,
-    net::TcpStream,
+    net::{SocketAddr, TcpStream},
     path::Path,
     sync::{Mutex, PoisonError},
     time::Instant,
@@ -13,7 +12,7 @@ use std::{
 use crate::{Process, Role, nodes::node_index, processes};
 
 /// The node that holds each TCP socket, by its local and remote address.
-type Table = HashMap<[String; 2], usize>;
+type Table = HashMap<[SocketAddr; 2], usize>;
 
 /// The latest scan of `/proc`, and when it began.
 ///
@@ -26,7 +25,7 @@ impl Owners {
     /// The node whose process holds the other end; `None` for a process outside the job.
     pub(super) fn of(&self, folder: &Path, stream: &TcpStream) -> Option<usize> {
         let accepted = Instant::now();
-        let ends = [word(stream.peer_addr().ok()?)?, word(stream.local_addr().ok()?)?];
+        let ends = [stream.peer_addr().ok()?, stream.local_addr().ok()?];
         let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         latest.take_if(|(began, _)| *began < accepted);
         latest.get_or_insert_with(|| (Instant::now(), scan(folder))).1.get(&ends).copied()
@@ -41,12 +40,10 @@ fn scan(folder: &Path) -> Table {
             nodes.extend(process.socket_inodes().map(|inode| (inode, node)));
         }
     }
-    let entry = |line: &str| {
-        let row: Vec<_> = line.split_whitespace().collect();
-        let node = *nodes.get(&row.get(9)?.parse().ok()?)?;
-        Some(([row[1].into(), row[2].into()], node))
-    };
-    fs::read_to_string("/proc/net/tcp").unwrap_or_default().lines().filter_map(entry).collect()
+    let sockets = procfs::net::tcp().into_iter().flatten();
+    sockets
+        .filter_map(|it| Some(([it.local_address, it.remote_address], *nodes.get(&it.inode)?)))
+        .collect()
 }
 
 fn node_of(process: &Process, all: &[Process]) -> Option<usize> {
@@ -56,10 +53,4 @@ fn node_of(process: &Process, all: &[Process]) -> Option<usize> {
     };
     let Role::Agent(name) = &agent.role else { return None };
     node_index(name)
-}
-
-/// As `/proc/net/tcp` writes an address.
-fn word(address: std::net::SocketAddr) -> Option<String> {
-    let std::net::SocketAddr::V4(address) = address else { return None };
-    Some(format!("{:08X}:{:04X}", u32::from(*address.ip()).swap_bytes(), address.port()))
 }

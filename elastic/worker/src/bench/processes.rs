@@ -1,57 +1,41 @@
 //! Other processes of this machine: what they have computed, and where they do.
 
-use std::path::{Path, PathBuf};
-
 use anyhow::Result;
 use nix::{
     sched::{CpuSet, sched_getaffinity, sched_setaffinity},
     time::clock_getcpuclockid,
     unistd::Pid,
 };
+use procfs::process::{Process, all_processes};
 use rustix::process::{getpriority_process, setpriority_process};
 
-fn of(id: u32) -> PathBuf {
-    Path::new("/proc").join(id.to_string())
+fn of(id: u32) -> Option<Process> {
+    Process::new(id.cast_signed()).ok()
 }
 
 fn pid(id: u32) -> Pid {
     Pid::from_raw(id.cast_signed())
 }
 
-/// The numbers in a folder of `/proc`.
-fn numbers(folder: &Path) -> Vec<u32> {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
-}
-
 /// A process and all that come from it.
 pub(super) fn family(first: u32) -> Vec<u32> {
     let mut family = vec![first];
-    let processes = numbers(Path::new("/proc"));
-    let parents: Vec<_> = processes.iter().filter_map(|id| Some((*id, parent(*id)?))).collect();
+    let processes = all_processes().into_iter().flatten().flatten();
+    let stats: Vec<_> = processes.filter_map(|process| process.stat().ok()).collect();
     let mut at = 0;
     while let Some(parent) = family.get(at).copied() {
-        family
-            .extend(parents.iter().filter(|(_, of)| *of == parent).map(|(id, _): &(u32, u32)| *id));
+        let children = stats.iter().filter(|stat| stat.ppid == parent.cast_signed());
+        family.extend(children.map(|stat| stat.pid.cast_unsigned()));
         at += 1;
     }
     family
 }
 
-/// Who started a process: the second field of `/proc/ID/stat` behind the name, which may have
-/// spaces.
-fn parent(id: u32) -> Option<u32> {
-    let text = std::fs::read_to_string(of(id).join("stat")).ok()?;
-    text.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()
-}
-
 /// The threads of processes that have this name.
 pub(super) fn threads(processes: &[u32], name: &str) -> Vec<u32> {
-    let all = processes.iter().flat_map(|process| numbers(&of(*process).join("task")));
-    let named = |id: &u32| {
-        std::fs::read_to_string(of(*id).join("comm")).is_ok_and(|found| found.trim_end() == name)
-    };
-    all.filter(named).collect()
+    let tasks = processes.iter().filter_map(|id| of(*id)?.tasks().ok()).flatten().flatten();
+    let named = tasks.filter(|task| task.stat().is_ok_and(|stat| stat.comm == name));
+    named.map(|task| task.tid.cast_unsigned()).collect()
 }
 
 /// Seconds that processes were computing, with all threads that they had: by their own clocks,
@@ -67,10 +51,7 @@ pub(super) fn processor_time(processes: &[u32]) -> f64 {
 /// The same of threads, from the scheduler's nanoseconds: their clocks are for their own
 /// process alone.
 pub(super) fn thread_time(threads: &[u32]) -> f64 {
-    let seconds = |id: &u32| -> Option<f64> {
-        let text = std::fs::read_to_string(of(*id).join("schedstat")).ok()?;
-        Some(text.split(' ').next()?.parse::<f64>().ok()? / 1e9)
-    };
+    let seconds = |id: &u32| Some(of(*id)?.schedstat().ok()?.sum_exec_runtime as f64 / 1e9);
     threads.iter().filter_map(seconds).sum()
 }
 

@@ -1,75 +1,52 @@
-//! Asks NVML about this node's GPUs. Names, values and layouts are those of `nvml.h`.
+//! Asks NVML about this node's GPUs.
 //!
 //! A missing library or function, or an unsupported query, does not count as a problem. An XID is
 //! an error code of NVIDIA's driver. A recovery action is the driver's advice, such as a reset.
 
 use std::{
-    ffi::{c_char, c_int, c_uint},
+    ffi::{CStr, c_char, c_int, c_uint},
     path::Path,
 };
 
 use libloading::Library;
+use nvml_wrapper::{
+    Device, EventSet, Nvml,
+    bitmasks::event::EventTypes,
+    enum_wrappers::device::{EccCounter, MemoryError},
+    enums::{device::SampleValue, event::XidError},
+    error::NvmlError,
+    structs::device::FieldId,
+    sys_exports::field_id::NVML_FI_DEV_GET_GPU_RECOVERY_ACTION,
+};
 
 use super::Problem;
 
-const SUCCESS: c_int = 0;
-const ERROR_GPU_IS_LOST: c_int = 15;
-const ERROR_RESET_REQUIRED: c_int = 16;
-const EVENT_TYPE_XID_CRITICAL_ERROR: u64 = 8;
-const MEMORY_ERROR_TYPE_UNCORRECTED: c_int = 1;
-const VOLATILE_ECC: c_int = 0;
-const FI_DEV_GET_GPU_RECOVERY_ACTION: c_uint = 230;
 /// An uncorrected memory error that affected only one process.
 const XID_CONTAINED_ERROR: u64 = 94;
 const MAX_EVENTS: usize = 4096;
 
-/// An opaque pointer: `nvmlDevice_t` or `nvmlEventSet_t`.
-type Handle = usize;
-
-#[derive(Default)]
-#[repr(C)]
-struct EventData {
-    device: Handle,
-    event_type: u64,
-    event_data: u64,
-    instance_ids: [c_uint; 2],
-}
-
-#[derive(Default)]
-#[repr(C)]
-struct FieldValue {
-    field_id: c_uint,
-    scope_id: c_uint,
-    timestamp: i64,
-    latency_usec: i64,
-    value_type: c_int,
-    nvml_return: c_int,
-    /// A union of 8 bytes. The recovery action is an `unsigned int`.
-    value: [c_uint; 2],
-}
-
-/// Calls a function that returns a status, or is `None` if the library lacks it.
+/// Calls a function that returns a status. `None` if it fails, or if the library lacks it.
 macro_rules! call {
     ($library:expr, $name:ident($($argument:expr => $type:ty),*)) => {
-        // SAFETY: each call states the signature in NVIDIA's headers, and passes handles that the
-        // library returned and pointers to live values.
+        // SAFETY: each call states the signature in NVIDIA's headers, and passes pointers to
+        // live values.
         unsafe {
             let function = $library.get::<unsafe extern "C" fn($($type),*) -> c_int>(stringify!($name));
-            function.ok().map(|function| function($($argument),*))
+            function.ok().and_then(|function| (function($($argument),*) == 0).then_some(()))
         }
     };
 }
 
 pub(super) struct Gpus {
-    nvml: Library,
-    events: Option<Handle>,
     gpus: Vec<Gpu>,
     /// The first hardware XID. It is kept, because the GPU cannot be reset while this process runs.
     xid: Option<Problem>,
 }
 
 struct Gpu {
-    handle: Handle,
+    device: Device<'static>,
+    /// Each GPU has its own set, because a failed registration frees the set.
+    events: Option<EventSet<'static>>,
     bus_id: String,
     /// The count of uncorrected ECC errors at the previous check. Errors before the first check are
     /// ignored: they may be long contained, and the recovery action says if they are not.
@@ -80,42 +57,31 @@ impl Gpus {
     /// Opens the first `slots` CUDA devices. NVML numbers GPUs in another order, and also sees
     /// those of other jobs.
     pub(super) fn open(cuda: &Path, nvml: &Path, slots: u32) -> Option<Self> {
-        // SAFETY: both libraries may be loaded at any time, by any thread.
-        let (cuda, nvml) = unsafe { (Library::new(cuda).ok()?, Library::new(nvml).ok()?) };
-        // The driver is never unloaded.
-        let cuda = std::mem::ManuallyDrop::new(cuda);
-        let ok = |status| (status == Some(SUCCESS)).then_some(());
-        ok(call!(cuda, cuInit(0 => c_uint)))?;
-        ok(call!(nvml, nvmlInit_v2()))?;
-        let mut set = 0;
-        let events = ok(call!(nvml, nvmlEventSetCreate(&mut set => *mut Handle))).map(|()| set);
+        // SAFETY: the driver may be loaded at any time, by any thread. It is never unloaded.
+        let cuda = std::mem::ManuallyDrop::new(unsafe { Library::new(cuda) }.ok()?);
+        call!(cuda, cuInit(0 => c_uint))?;
+        let nvml = Nvml::builder().lib_path(nvml.as_os_str()).init().ok()?;
+        let nvml: &'static Nvml = Box::leak(Box::new(nvml));
         let open = |slot: u32| {
-            let (mut device, mut id, mut handle) = (0, [0_u8; 32], 0);
-            ok(call!(cuda, cuDeviceGet(&mut device => *mut c_int, slot as c_int => c_int)))?;
+            let (mut device, mut id) = (0, [0_u8; 32]);
+            call!(cuda, cuDeviceGet(&mut device => *mut c_int, slot as c_int => c_int))?;
             let text = id.as_mut_ptr().cast();
-            ok(
-                call!(cuda, cuDeviceGetPCIBusId(text => *mut c_char, 31 => c_int, device => c_int)),
-            )?;
-            ok(call!(nvml, nvmlDeviceGetHandleByPciBusId_v2(
-                text => *const c_char, &mut handle => *mut Handle
-            )))?;
-            if let Some(set) = events {
-                call!(nvml, nvmlDeviceRegisterEvents(
-                    handle => Handle, EVENT_TYPE_XID_CRITICAL_ERROR => u64, set => Handle
-                ));
-            }
-            let bus_id = String::from_utf8_lossy(&id).trim_end_matches('\0').to_owned();
-            Some(Gpu { handle, bus_id, ecc_errors: None })
+            call!(cuda, cuDeviceGetPCIBusId(text => *mut c_char, 31 => c_int, device => c_int))?;
+            let bus_id = CStr::from_bytes_until_nul(&id).ok()?.to_string_lossy().into_owned();
+            let device = nvml.device_by_pci_bus_id(bus_id.as_str()).ok()?;
+            let register = |set| device.register_events(EventTypes::CRITICAL_XID_ERROR, set).ok();
+            let events = nvml.create_event_set().ok().and_then(register);
+            Some(Gpu { device, events, bus_id, ecc_errors: None })
         };
-        let gpus = (0..slots).filter_map(open).collect();
-        Some(Self { nvml, events, gpus, xid: None })
+        Some(Self { gpus: (0..slots).filter_map(open).collect(), xid: None })
     }
 
     /// Reports ECC errors once, and a recovery action for as long as it is due.
     pub(super) fn check(&mut self) -> Result<(), Problem> {
-        let next = self.next_xid();
-        self.xid = self.xid.take().or(next);
-        let found: Vec<_> = self.gpus.iter_mut().filter_map(|gpu| gpu.check(&self.nvml)).collect();
+        for gpu in &mut self.gpus {
+            self.xid = self.xid.take().or(gpu.next_xid());
+        }
+        let found: Vec<_> = self.gpus.iter_mut().filter_map(Gpu::check).collect();
         let worst = self.xid.clone().into_iter().chain(found).min_by_key(|problem| match problem {
             Problem::GpuFault(_) => 0,
             Problem::Unhealthy(_) => 1,
@@ -127,59 +93,43 @@ impl Gpus {
     pub(super) fn has_had_xid(&self) -> bool {
         self.xid.is_some()
     }
-
-    /// Empties the event queue, and returns the first XID that indicates a hardware fault.
-    fn next_xid(&mut self) -> Option<Problem> {
-        let (set, mut first) = (self.events?, None);
-        for _ in 0..MAX_EVENTS {
-            let mut event = EventData::default();
-            let status = call!(self.nvml, nvmlEventSetWait_v2(
-                set => Handle, &mut event => *mut EventData, 0 => c_uint
-            ));
-            if status != Some(SUCCESS) {
-                break;
-            }
-            let Some(gpu) = self.gpus.iter_mut().find(|gpu| gpu.handle == event.device) else {
-                continue;
-            };
-            if event.event_data == XID_CONTAINED_ERROR {
-                // Counting starts anew. The recovery action says if a reset is due all the same.
-                gpu.ecc_errors = None;
-            }
-            first = first.or_else(|| {
-                let (xid, meaning) = (event.event_data, hardware_xid(event.event_data)?);
-                let advice = "Reset it, and restart this node";
-                Some(Problem::GpuFault(format!(
-                    "GPU {} had XID {xid}: {meaning}. {advice}",
-                    gpu.bus_id
-                )))
-            });
-        }
-        first
-    }
 }
 
 impl Gpu {
-    fn check(&mut self, nvml: &Library) -> Option<Problem> {
-        let mut errors = 0;
-        let ecc = call!(nvml, nvmlDeviceGetTotalEccErrors(
-            self.handle => Handle, MEMORY_ERROR_TYPE_UNCORRECTED => c_int, VOLATILE_ECC => c_int,
-            &mut errors => *mut u64
-        ));
-        let before = if ecc == Some(SUCCESS) { self.ecc_errors.replace(errors) } else { None };
-        let new_errors = before.map_or(0, |before| errors.saturating_sub(before));
-        let mut field =
-            FieldValue { field_id: FI_DEV_GET_GPU_RECOVERY_ACTION, ..Default::default() };
-        let status = call!(nvml, nvmlDeviceGetFieldValues(
-            self.handle => Handle, 1 => c_int, &mut field => *mut FieldValue
-        ));
-        let is_known = status == Some(SUCCESS) && field.nvml_return == SUCCESS;
-        let returned = |code| [ecc, status, Some(field.nvml_return)].contains(&Some(code));
+    /// Empties the event queue, and returns the first XID that indicates a hardware fault.
+    fn next_xid(&mut self) -> Option<Problem> {
+        let (events, mut first) = (self.events.as_ref()?, None);
+        for event in (0..MAX_EVENTS).map_while(|_| events.wait(0).ok()) {
+            let Some(XidError::Value(xid)) = event.event_data else { continue };
+            if xid == XID_CONTAINED_ERROR {
+                // Counting starts anew. The recovery action says if a reset is due all the same.
+                self.ecc_errors = None;
+            }
+            first = first.or(hardware_xid(xid).map(|meaning| (xid, meaning)));
+        }
+        let ((xid, meaning), advice) = (first?, "Reset it, and restart this node");
+        Some(Problem::GpuFault(format!("GPU {} had XID {xid}: {meaning}. {advice}", self.bus_id)))
+    }
+
+    fn recovery_action(&self) -> Result<u64, NvmlError> {
+        let field = FieldId(NVML_FI_DEV_GET_GPU_RECOVERY_ACTION);
+        match self.device.field_values_for(&[field])?.remove(0)?.value? {
+            SampleValue::U32(action) => Ok(action.into()),
+            SampleValue::U64(action) => Ok(action),
+            _ => Err(NvmlError::NotSupported),
+        }
+    }
+
+    fn check(&mut self) -> Option<Problem> {
+        let ecc = self.device.total_ecc_errors(MemoryError::Uncorrected, EccCounter::Volatile);
+        let growth = |now: &u64| Some(now.saturating_sub(self.ecc_errors.replace(*now)?));
+        let new_errors = ecc.as_ref().ok().and_then(growth).unwrap_or(0);
+        let action = self.recovery_action();
+        let errors = || [&ecc, &action].into_iter().filter_map(|result| result.as_ref().err());
         let gpu = |what: &str| format!("GPU {} {what}", self.bus_id);
-        let recovery_action = if is_known { field.value[0] } else { 0 };
-        Some(Problem::Unhealthy(match recovery_action {
-            _ if returned(ERROR_GPU_IS_LOST) => gpu("is lost"),
-            _ if returned(ERROR_RESET_REQUIRED) => gpu("needs a reset"),
+        Some(Problem::Unhealthy(match action.as_ref().copied().unwrap_or(0) {
+            _ if errors().any(|error| matches!(error, NvmlError::GpuLost)) => gpu("is lost"),
+            _ if errors().any(|it| matches!(it, NvmlError::ResetRequired)) => gpu("needs a reset"),
             1 | 4 | 6 => gpu("needs a reset"),
             2 | 7 => gpu("needs a reboot of its machine"),
             _ if new_errors > 0 => {
@@ -222,6 +172,8 @@ mod tests {
 
     use super::*;
 
+    const ERROR_GPU_IS_LOST: c_int = 15;
+
     #[test]
     fn only_hardware_faults_of_this_nodes_gpus_are_findings() {
         let folder = tempfile::tempdir().unwrap();
@@ -234,10 +186,13 @@ mod tests {
         assert!(Gpus::open(&path, Path::new("libm.so.6"), 2).is_none(), "it has no such functions");
 
         let mut gpus = Gpus::open(&path, &path, 2).unwrap();
+        // SAFETY: the double has no initializers.
+        let double = unsafe { Library::new(&path) }.unwrap();
         let mut after = |gpu: c_int, [xid, ecc, action, status]: [c_int; 4]| {
-            call!(gpus.nvml, double_set(
+            call!(double, double_set(
                 gpu => c_int, xid => c_int, ecc => c_int, action => c_int, status => c_int
-            ));
+            ))
+            .unwrap();
             gpus.check()
         };
         let fault = |what: &str| Err(Problem::GpuFault(format!("GPU 0000:01:00.0 {what}")));
