@@ -17,9 +17,10 @@ use sha2::{Digest, Sha256};
 
 use super::error::Origin;
 use super::resolve::resolve;
-use super::schema::{Config, KEYS, Key, Reduction, SECTIONS, Scope};
+use super::schema::{Config, KEYS, Key, SECTIONS, Scope};
 use super::source::Assignment;
-use super::value::{Field, Value};
+use super::stored::spelling;
+use super::value::Value;
 
 /// A key with two values.
 #[derive(Clone, Debug, PartialEq)]
@@ -54,7 +55,9 @@ impl Config {
         let mut lines: Vec<_> = KEYS
             .iter()
             .filter(counts)
-            .map(|key| format!("{} = {}\n", key.full_name(), stored(key, self.identity_value(key))))
+            .map(|key| {
+                format!("{} = {}\n", key.full_name(), spelling(key, self.identity_value(key)))
+            })
             .collect();
         lines.sort();
         let mut hash = Sha256::new();
@@ -97,16 +100,6 @@ impl Config {
     }
 }
 
-/// The spelling of a value in the digest and in JSON. Stored jobs and worker programs of
-/// the first release know `ordered` as `tree`.
-fn stored(key: &Key, value: Value) -> Value {
-    let is_reduction = (key.section, key.name) == ("elastic", "reduction");
-    if is_reduction && value == Reduction::Ordered.to_value() {
-        return Value::Text("tree".into());
-    }
-    value
-}
-
 /// `{"section": {"key": value}}`, with every key, so that no later default can change a job.
 impl Serialize for Config {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -114,7 +107,7 @@ impl Serialize for Config {
             let keys: BTreeMap<_, _> = KEYS
                 .iter()
                 .filter(|key| key.section == *section)
-                .map(|key| (key.name, stored(key, (key.get)(self))))
+                .map(|key| (key.name, spelling(key, (key.get)(self))))
                 .collect();
             (section, keys)
         }))

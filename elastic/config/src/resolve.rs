@@ -126,8 +126,7 @@ fn assign(resolved: &mut Resolved, name: &str, given: &Assignment) -> Result<(),
     }
     let Some(key) = Key::find(name) else { return elsewhere(resolved, given) };
     if let Err(error) = set(&mut resolved.config, key, &given.value, &given.origin) {
-        // The first release accepted any value for this key, and such files must still load.
-        if name != "comm.init_timeout_seconds" {
+        if name != stored::UNCHECKED {
             return Err(error);
         }
         resolved.notes.push(format!("{name} ({error})"));

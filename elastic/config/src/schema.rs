@@ -320,8 +320,7 @@ schema! {
         /// Other names for fields, as FIELD=COLUMN pairs such as instruction=question,output=answer.
         /// COLUMN= leaves a column out.
         columns: NameList = NameList::default(), Anything, Node later;
-        /// Convert records as LitGPT does for this dataset, if training.dataset_reader is at least
-        /// 4. --data Deita and LongForm set it.
+        /// Convert records as LitGPT does for this dataset. --data Deita and LongForm set it.
         litgpt_records: Option<LitgptRecords> = None, Anything, Node later;
         /// For a model that the engine lacks, compute the loss in tiles. This changes the
         /// rounding, so only new jobs do by default.
@@ -421,8 +420,8 @@ schema! {
         dataset_commits: NameList = NameList::default(), Anything, Node later;
         /// Field or column that holds the text in raw files.
         dataset_text_key: String = "text".into(), NonEmpty, Node;
-        /// Version of the rules that turn raw files into tokens. If unset, the one that the job
-        /// began with, or 8 for a new job.
+        /// Version of the rules that turn raw files into tokens. A new job has the newest, and a
+        /// stored one keeps its own, so leave this unset.
         dataset_reader: Option<u32> = None, Integers(1, 8), Node later;
         /// Folder for tokenized raw files and for shards from buckets. If unset,
         /// ~/.cache/elastic/datasets.

@@ -28,6 +28,7 @@ mod records;
 pub mod script;
 mod shards;
 mod staging;
+mod stored;
 #[cfg(test)]
 mod tests;
 mod text;

@@ -312,7 +312,9 @@ def test_a_dropped_model_is_freed(monkeypatch):
 
 
 def test_an_older_checkpoint_s_value_loads_even_if_it_exceeds_the_limits(monkeypatch):
+    from elastic._stored import take_slots
+
     script, tracker = start("losses = []", monkeypatch)
-    tracker.migrate({("script", "losses"): list(torch.arange(2000))})
+    take_slots(tracker, {("script", "losses"): list(torch.arange(2000))})
     tracker.apply(tracker.saved)
     assert script.losses == list(range(2000))

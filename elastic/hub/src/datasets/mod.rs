@@ -4,11 +4,11 @@
 //! a folder of links to them. `select.rs` chooses the files.
 
 mod card;
-mod first_rules;
 mod formats;
 mod links;
 mod patterns;
 mod select;
+mod stored;
 
 use std::path::{Path, PathBuf};
 
@@ -36,7 +36,7 @@ const LISTED_FILES: usize = 4;
 /// The version of the file selection rules. A job keeps the version that it began with.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Rules {
-    /// See [`first_rules`].
+    /// See [`stored`].
     First,
     Current,
 }
@@ -216,7 +216,7 @@ fn download(
     download::dataset(wanted.name, revision, |dataset| {
         let (files, selection) = match rules {
             Rules::Current => current_selection(wanted, dataset)?,
-            Rules::First => (dataset.siblings(), first_selection(wanted, dataset)?),
+            Rules::First => (dataset.siblings(), stored::selection(wanted, dataset)?),
         };
         if !is_stored && let Some(doubt) = selection.doubts.first() {
             bail!("{doubt}");
@@ -265,22 +265,6 @@ fn current_selection(wanted: &Wanted, dataset: &Dataset) -> Result<(Vec<String>,
 /// Reads the file `name`, or returns no bytes if it is not among `files`.
 fn read_listed(dataset: &Dataset, files: &[String], name: &str) -> Result<Vec<u8>, Failure> {
     if files.iter().any(|file| file == name) { dataset.read(name) } else { Ok(Vec::new()) }
-}
-
-/// What [`Rules::First`] select, with a warning if a new job would get other files.
-fn first_selection(wanted: &Wanted, dataset: &Dataset) -> Result<Selection> {
-    let siblings = dataset.siblings();
-    let readme = read_listed(dataset, &siblings, card::README)?;
-    let trained = first_rules::choose(wanted, &siblings, &String::from_utf8_lossy(&readme))?;
-    let current = current_selection(wanted, dataset).ok().map(|(_, current)| current);
-    let mut selection = Selection { trained, ..Selection::default() };
-    if let Some(current) = current.filter(|current| current.trained != selection.trained) {
-        selection.warnings.push(format!(
-            "this job keeps the files that it began with, but a new job would train on {}",
-            listed(&current.trained)
-        ));
-    }
-    Ok(selection)
 }
 
 /// Formats a list for a message, as in `a, b, c, d and 3 more`.

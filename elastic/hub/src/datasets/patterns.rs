@@ -6,10 +6,13 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, bail};
 use glob::{MatchOptions, Pattern};
 
-use super::card::Splits;
+use super::{card::Splits, choices};
+
+pub(super) const NO_DATA: &str = "it has no Parquet, JSON, CSV, Arrow or text files, and loading \
+    scripts are not run: save it with the datasets package, and give those files";
 
 /// Each split, and the words in a path that stand for it.
-pub(super) const KEYWORDS: [(&str, &[&str]); 3] = [
+const KEYWORDS: [(&str, &[&str]); 3] = [
     ("train", &["train", "training"]),
     ("validation", &["validation", "valid", "dev", "val"]),
     ("test", &["test", "testing", "eval", "evaluation"]),
@@ -108,4 +111,24 @@ pub(super) fn named_splits(listed: &[&str], folder: &str) -> Result<Splits> {
         }
     }
     Ok(Splits::new())
+}
+
+/// The files whose paths name the `wanted` split. If no path names a split, all are `train`.
+/// Stored jobs select their files by it too, so do not change it.
+pub(super) fn by_name<T: AsRef<str>>(data: Vec<T>, wanted: &str) -> Result<Vec<T>> {
+    let split_of = |path: &T| {
+        let mut words = path.as_ref().split(|c: char| !c.is_ascii_alphabetic());
+        words.find_map(|word| KEYWORDS.iter().find(|(_, all)| all.contains(&word))).map(|it| it.0)
+    };
+    let mut splits = Vec::from_iter(data.iter().filter_map(split_of));
+    if splits.is_empty() && wanted == "train" {
+        return Ok(data);
+    }
+    splits.sort_unstable();
+    splits.dedup();
+    match splits.contains(&wanted) {
+        true => Ok(data.into_iter().filter(|path| split_of(path) == Some(wanted)).collect()),
+        false if splits.is_empty() => bail!("it has only the split train"),
+        false => bail!(choices("splits", "#/", splits.into_iter().map(String::from))),
+    }
 }

@@ -14,8 +14,9 @@ use common::error::describe;
 use super::{
     Wanted,
     card::{Card, Configuration, DataFiles, Splits},
-    choices, first_rules, formats, listed,
-    patterns::{WILDCARDS, file_name, named_splits, resolve},
+    choices, formats, listed,
+    patterns::{NO_DATA, WILDCARDS, by_name, file_name, named_splits, resolve},
+    stored,
 };
 use crate::splits;
 
@@ -41,7 +42,7 @@ pub(super) fn select(
     standalone: &[u8],
 ) -> Result<Selection> {
     let paths = Vec::from_iter(files.iter().map(String::as_str));
-    ensure!(!data_files(&paths).is_empty(), first_rules::NO_DATA);
+    ensure!(!data_files(&paths).is_empty(), NO_DATA);
     let parsed = Card::parse(readme, standalone);
     let no_card = Card::default();
     let card = parsed.as_ref().unwrap_or(&no_card);
@@ -71,7 +72,7 @@ pub(super) fn select(
         return Err(error);
     }
     let readme = String::from_utf8_lossy(readme);
-    let Ok(earlier) = first_rules::choose(wanted, files, &readme) else { return Err(error) };
+    let Ok(earlier) = stored::choose(wanted, files, &readme) else { return Err(error) };
     let chosen = Vec::from_iter(earlier.iter().map(String::as_str));
     // If the card mentions a test split and every file was chosen, test files may be among them.
     let ending = chosen.first().and_then(|path| formats::ending(path));
@@ -406,7 +407,7 @@ fn by_keyword<'a>(files: &[&'a str], folder: &str, split: &str) -> Option<Vec<&'
     let mut data = resolve(files, "", &["**".to_owned()]).ok()?;
     data.retain(|path| formats::stem(path).is_some());
     let relative = data.iter().filter_map(|path| path.strip_prefix(folder));
-    let chosen = BTreeSet::from_iter(first_rules::by_name(relative.collect(), split).ok()?);
+    let chosen = BTreeSet::from_iter(by_name(relative.collect(), split).ok()?);
     let is_chosen =
         |path: &&str| path.strip_prefix(folder).is_some_and(|rest| chosen.contains(rest));
     let found = Vec::from_iter(data.iter().copied().filter(is_chosen));

@@ -7,7 +7,6 @@ mod batch;
 mod columns;
 mod encode;
 mod kind;
-mod legacy;
 mod litgpt;
 mod notes;
 mod pack;
@@ -70,6 +69,7 @@ use super::{
     note,
     records::{self, Object, Place},
     staging::Staging,
+    stored,
 };
 
 /// Part of the cache key. Keep it: if the same inputs give other tokens, add a [`Reader`] version.
@@ -315,7 +315,7 @@ enum Record {
     Current(Object),
     /// A further record that `sft.litgpt_records` has made of the same row. It joins that split.
     Part(Object),
-    Legacy(legacy::Record),
+    Legacy(stored::Record),
 }
 
 impl Builder<'_> {
@@ -324,10 +324,10 @@ impl Builder<'_> {
         let inputs = &listing.inputs;
         // The legacy reader holds out whole files by their names: their fraction is 1 or 0.
         let is_split = self.legacy.is_some()
-            && inputs.iter().any(legacy::is_held_out)
-            && !inputs.iter().all(legacy::is_held_out);
+            && inputs.iter().any(stored::is_held_out)
+            && !inputs.iter().all(stored::is_held_out);
         let read = |input: &Input| match is_split {
-            true => self.read(input, f64::from(legacy::is_held_out(input))),
+            true => self.read(input, f64::from(stored::is_held_out(input))),
             false => self.read(input, input.fraction(self.recipe.validation_fraction)),
         };
         let sources = inputs.iter().map(read).collect::<Result<_, _>>()?;
@@ -368,10 +368,10 @@ impl Builder<'_> {
         };
         if is_legacy {
             let mut sink = |place, values, json: &[u8]| {
-                let record = legacy::Record { values, json: json.to_vec() };
+                let record = stored::Record { values, json: json.to_vec() };
                 push(place, Record::Legacy(record), json.len())
             };
-            records::read(table, content, &legacy::FIELDS, reader, &mut sink)?;
+            records::read(table, content, &stored::FIELDS, reader, &mut sink)?;
         } else {
             records::read_objects(table, content, &fields, reader, &mut |place, object, bytes| {
                 let Some(kind) = litgpt else { return push(place, Record::Current(object), bytes) };
@@ -401,7 +401,7 @@ impl Builder<'_> {
                     let sequences = prompter.encode(&record.example()?)?;
                     // The legacy reader compares no prompts, so the later rules find that warning.
                     let values = record.values.iter().map(|it| minijinja::value::Serde(it).into());
-                    let fields = legacy::FIELDS.map(String::from).into_iter().zip(values);
+                    let fields = stored::FIELDS.map(String::from).into_iter().zip(values);
                     let example = forms.example(&Object::from_iter(fields), &mut remarks);
                     let _ = example.and_then(|it| encoder.encode(&it, &mut remarks));
                     remarks.retain(|it| matches!(it, Remark::OtherPrompt { .. }));

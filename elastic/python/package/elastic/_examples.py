@@ -187,8 +187,8 @@ def read_examples(
         columns: Other names for the records' fields, such as `"instruction=question,output=reply"`.
         pretraining: Whether to join the `text` of all records and cut it into sequences, instead
             of making one example of each record.
-        reader: The version of the rules for reading data, as in `training.dataset_reader`. The
-            default is the newest one when the job was created.
+        reader: The version of the rules for reading data. The default is the newest one when the
+            job was created.
         cache_folder: Where the prepared examples are kept. The default is `elastic/datasets` under
             `XDG_CACHE_HOME` or `~/.cache`.
 

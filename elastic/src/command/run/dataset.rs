@@ -215,11 +215,10 @@ fn prepare_examples(
     if TokenFile::open_split(path, Split::Train).is_err() {
         let tokenizer = example_tokenizer(config)?;
         let prompter = Prompter::new(config, &tokenizer)?;
-        folder = choice
-            .prepare(config, |reader, leeway| {
-                examples::prepared(path, config, &tokenizer, &prompter, leeway, reader)
-            })
-            .map_err(|error| ExitError::new(error.exit(), error))?;
+        folder = choice.prepare(config, |reader, leeway| {
+            examples::prepared(path, config, &tokenizer, &prompter, leeway, reader)
+                .map_err(|error| ExitError::new(error.exit(), error))
+        })?;
     }
     let held_out = TokenFile::open_split(&folder, Split::Validation).map_err(unreadable)?;
     let seq_len = held_out.seq_len().with_context(|| {
@@ -277,13 +276,13 @@ fn tokenize(config: &mut Config, leeway: Leeway, start: &Start) -> Result<(), Ex
             let with = |tokenizer: &Option<Tokenizer>| {
                 choice.prepare(config, |reader, _| {
                     cache::prepared(path, config, tokenizer.clone(), reader)
+                        .map_err(|error| ExitError::new(error.exit(), error))
                 })
             };
             // Files of token ids need no tokenizer, so the mixture's is only the second choice.
             let may_borrow = tokenizer.is_none() && prepared_tokenizer.is_some();
             *path = with(&tokenizer)
-                .or_else(|error| if may_borrow { with(&prepared_tokenizer) } else { Err(error) })
-                .map_err(|error| ExitError::new(error.exit(), error))?;
+                .or_else(|error| if may_borrow { with(&prepared_tokenizer) } else { Err(error) })?;
         }
     }
     let is_plain = |(_, path): &(f64, PathBuf)| path.join(examples::PLAIN_FILE).exists();

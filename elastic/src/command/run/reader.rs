@@ -3,11 +3,12 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::anyhow;
 use config::{Config, Start};
 use datasets::{Split, TokenFile};
 use prepare::{Reader, examples::Leeway};
 
-use crate::{console, launch::role};
+use crate::{command::ExitError, console, launch::role};
 
 /// How a job prepares its raw files.
 pub(super) struct Choice<'a> {
@@ -18,11 +19,11 @@ pub(super) struct Choice<'a> {
 
 impl Choice<'_> {
     /// Calls `prepare` with the job's reader and batch, and returns the folder of the dataset.
-    pub(super) fn prepare<E>(
+    pub(super) fn prepare(
         &self,
         config: &Config,
-        prepare: impl Fn(Reader, Leeway) -> Result<PathBuf, E>,
-    ) -> Result<PathBuf, E> {
+        prepare: impl Fn(Reader, Leeway) -> Result<PathBuf, ExitError>,
+    ) -> Result<PathBuf, ExitError> {
         let configured = Reader::chosen(config);
         let mut kept = self.leeway;
         // DATA-2: keep the stored batch, even if this start has another number of nodes.
@@ -36,23 +37,35 @@ impl Choice<'_> {
             note_if_legacy(configured, reader);
             return prepare(reader, kept);
         }
+        let anew = || prepare(configured.unwrap_or(Reader::Current), self.leeway);
+        let Some(position) = self.start.position().filter(|it| !it.datasets.is_empty()) else {
+            return anew();
+        };
         // When continuing another job's checkpoint, keep its reader and batch only if they
         // reproduce a dataset that the checkpoint has read.
-        if let Some(position) = self.start.position()
-            && !position.datasets.is_empty()
-        {
-            let readers = configured.map_or(Reader::ALL.to_vec(), |reader| vec![reader]);
-            for reader in readers {
-                if let Ok(folder) = prepare(reader, kept)
-                    && let Some(dataset) = fingerprint(&folder, config)
-                    && position.datasets.contains_key(&dataset)
-                {
-                    note_if_legacy(configured, reader);
-                    return Ok(folder);
-                }
+        let was_read = |folder: &Path| {
+            fingerprint(folder, config).is_some_and(|id| position.datasets.contains_key(&id))
+        };
+        for reader in configured.map_or(Reader::ALL.to_vec(), |reader| vec![reader]) {
+            if let Ok(folder) = prepare(reader, kept)
+                && was_read(&folder)
+            {
+                note_if_legacy(configured, reader);
+                return Ok(folder);
             }
         }
-        prepare(configured.unwrap_or(Reader::Current), self.leeway)
+        let folder = anew()?;
+        // A branch is a new job, and may have other data. Any other would repeat samples (DATA-1).
+        if matches!(self.start, Start::Branch(_)) || config.job.reconfigure || was_read(&folder) {
+            return Ok(folder);
+        }
+        Err(ExitError::usage(anyhow!(
+            "the job's step-{} has no checkpoint index that says how its data was prepared, and \
+             training.dataset_path does not give the samples that it has read: use the job's \
+             original files and settings, or add --job.reconfigure to read this data from its \
+             first sample",
+            position.step
+        )))
     }
 }
 

@@ -4,7 +4,8 @@
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
 use actors::agent::restart::Policy;
-use config::{Config, Start};
+use common::error::describe;
+use config::{Config, Resolved, Start};
 use datasets::{Split, TokenFile};
 use dcp::{
     Folder, ShardWriter, Value,
@@ -13,7 +14,7 @@ use dcp::{
 };
 
 use super::{dataset, fresh, restart::Restart};
-use crate::{cli::RunArgs, command::hold::Hold};
+use crate::{cli::RunArgs, command::hold::Hold, exit::Exit};
 
 const PIN: &str = "owner/name@main=aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
 
@@ -103,7 +104,7 @@ impl User {
         self.root.path().join(name)
     }
 
-    fn prepare(&self, data: &str, workers: u32, flags: &str) -> (Config, Start, Training) {
+    fn load(&self, data: &str, workers: u32, flags: &str) -> Resolved {
         let length = if self.keys.contains("sft") { "" } else { "--training.seq_len=16" };
         let line = format!(
             "--job.dump_folder=@/job --training.dataset_cache_folder=@/cache --model.vocab_size=256 \
@@ -121,7 +122,11 @@ impl User {
             overrides: words.into_values().map(str::to_owned).collect(),
             ..RunArgs::default()
         };
-        let mut resolved = args.load().unwrap();
+        args.load().unwrap()
+    }
+
+    fn prepare(&self, data: &str, workers: u32, flags: &str) -> (Config, Start, Training) {
+        let mut resolved = self.load(data, workers, flags);
         dataset::prepare(&mut resolved, None).unwrap();
         let start = resolved.start();
         let config = resolved.config;
@@ -223,8 +228,10 @@ fn data_2_every_kind_of_start_keeps_every_recorded_choice() {
             for (data, workers, anew) in &others {
                 let case =
                     format!("{choice}: {folders:?} {flags:?}, {data} data, {workers} workers");
+                let is_unknown = !has_ledger && kind != "Branch" && *data == "new";
+                let consent = if is_unknown { "--job.reconfigure" } else { "" };
                 let (config, start, found) =
-                    user.prepare(data, *workers, &format!("{flags} {named}"));
+                    user.prepare(data, *workers, &format!("{flags} {named} {consent}"));
                 assert!(format!("{start:?}").starts_with(kind), "{case}: {start:?}");
                 assert_eq!(start.position().map_or(0, |at| at.step), step, "{case}");
                 let is_pinned = has_ledger && kind != "New";
@@ -245,6 +252,33 @@ fn data_2_every_kind_of_start_keeps_every_recorded_choice() {
                     }
                 }
             }
+        }
+    }
+}
+
+#[test]
+fn data_1_a_job_whose_reader_cannot_be_known_is_refused_but_a_new_job_is_not() {
+    for (_, keys, _) in [CHOICES[1], CHOICES[4]] {
+        let user = User::new(keys);
+        let (job, _, first) = user.prepare("old", 2, "--training.dataset_reader=1");
+        user.record(&job, &first, Folders::NoLedger);
+        let refusal = |data, flags| {
+            let refused = dataset::prepare(&mut user.load(data, 2, flags), None).err()?;
+            assert_eq!(refused.exit, Exit::Usage);
+            Some(describe(refused.error))
+        };
+        for (data, flags) in [
+            ("new", ""),
+            ("new", "--fresh --checkpoint.load_step=2"),
+            ("old", "--training.dataset_reader=8"),
+        ] {
+            let why = refusal(data, flags).expect(flags);
+            assert!(why.contains("add --job.reconfigure to read this data"), "{why}");
+        }
+        assert_eq!(refusal("old", ""), None);
+        let weights = "BRANCH --checkpoint.initial_load_model_only=true";
+        for flags in ["--job.reconfigure", "--fresh", "BRANCH", weights] {
+            assert_eq!(refusal("new", flags), None, "{flags}");
         }
     }
 }

@@ -4,8 +4,8 @@ from contextlib import suppress
 from enum import Enum
 from typing import TYPE_CHECKING, Any
 
+from .. import _stored
 from .._base.wire import decode, encode
-from .._process import device
 from .._state.tracker import Tracker
 from .._state.walk import Path
 from .loaders import Padded
@@ -62,9 +62,7 @@ class Position:
         self.epoch = state.get("epoch")
         self.last_peek = state.get("last_look", [])
         self.ending = Ending[state.get("ending", Ending.STEP.name)]
-        # Releases up to 0.3.0 stored the script's variables here.
-        for path, (value, on_gpu) in decode(state.get("counters", encode({}))).items():
-            self.tracker.migrate({path: value.to(device()) if on_gpu else value})
+        _stored.take_accelerator_slots(self.tracker, state)
         self.before_step = decode(state["before_step"]) if "before_step" in state else {}
         self.at_epoch_start = decode(state.get("at_epoch_start", encode({})))
         for loader in self.loaders:

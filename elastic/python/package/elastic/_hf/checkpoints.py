@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch import Tensor
-from torch.distributed.checkpoint.state_dict_loader import load
 from transformers import PreTrainedModel
 
 from _elastic import launch, results
 
+from .. import _stored
 from .._base.patching import patched
 from .._model.units import Weight
 from .._process import warn
@@ -205,16 +205,12 @@ def load_weights(trainer: Any, folder: str, stock: Callable[[], None]) -> None:
 
 def find_best(setup: "Setup") -> None:
     """Provides the best weights or raises. Without them, `Trainer` would keep the last ones."""
-    model, state = setup.trainer.model, setup.trainer.state
+    state = setup.trainer.state
     best, step = state.best_model_checkpoint, state.best_global_step
     if not setup.args.load_best_model_at_end or step is None:
         return
     if best is None and setup.is_legacy and step != state.global_step:
-        # That step has only the job's checkpoint, in which tied weights have one name.
-        names = {*dict(model.named_parameters()), *dict(model.named_buffers())}
-        names -= setup.script.state.omitted.keys()
-        tensors = {name: value for name, value in model.state_dict().items() if name in names}
-        load(tensors, checkpoint_id=Path(job_folder(), f"step-{step}"), no_dist=True)
+        _stored.load_first_best(setup, Path(job_folder(), f"step-{step}"))
     elif best is not None and not Path(best, STATE).is_file():
         if launch.current:
             fetch_best(launch.current, Path(best))

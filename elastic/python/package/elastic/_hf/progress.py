@@ -6,9 +6,9 @@ from collections import defaultdict
 from typing import Any
 
 import torch
-from transformers import EarlyStoppingCallback
 from transformers.trainer_callback import ExportableState
 
+from .. import _stored
 from .._base.wire import decode, encode
 from .._data.sampled import Sampled
 from .._process import warn
@@ -97,8 +97,8 @@ class Progress:
         }
 
     def load_state_dict(self, state_dict: dict[str, Any], /) -> None:
-        if "patience" in state_dict:  # The format of the first release.
-            return self.migrate(state_dict)
+        if "patience" in state_dict:
+            return _stored.load_first_progress(self, state_dict)
         trainer, values = self.trainer, decode(state_dict["values"])
         for (owner, _), saved in zip(self.fields, values["fields"], strict=True):
             for name, value in saved.items():
@@ -109,8 +109,7 @@ class Progress:
         vars(trainer.control).update(values["control"])
         for name, callback in self.exportable():
             vars(callback).update(values["callbacks"].get(name, {}))
-        for owner, saved in values.get("attributes", {}).items():  # Saved up to 0.3.0.
-            self.tracker.migrate({(owner, name): decode(one) for name, one in saved.items()})
+        _stored.take_trainer_slots(self, values)
         for mode, metrics in values["trl"].items():
             trainer._metrics[mode] = defaultdict(list, metrics)
         trainer._tr_loss.fill_(values["loss"])
@@ -130,12 +129,3 @@ class Progress:
         trainer._tr_loss, trainer._total_loss_scalar = torch.zeros((), device="cpu"), 0.0
         trainer._globalstep_last_logged = trainer._initial_global_step = state.global_step
         trainer._initial_num_input_tokens_seen = state.num_input_tokens_seen
-
-    def migrate(self, saved: dict[str, Any]) -> None:
-        """The first release saved only the step, the best metric and early stopping's counters."""
-        vars(self.trainer.state).update(saved["state"], log_history=[])
-        stoppers = [one for _, one in self.exportable() if isinstance(one, EarlyStoppingCallback)]
-        for stopper, count in zip(stoppers, saved["patience"], strict=False):
-            stopper.early_stopping_patience_counter = count
-        self.has_begun, self.is_migrated = False, True
-        self.reset_loss()

@@ -354,15 +354,6 @@ class Tracker:
         self.inherited = set()
         self.apply(saved)
 
-    def migrate(self, values: Mapping[Path, Any]) -> None:
-        """Takes slots from the parts of the state that had them up to 0.3.0."""
-        for path, value in values.items():
-            is_shared = type(value) in (list, dict, set) or getattr(value, "ndim", 0) > 0
-            into = type(value).__name__ if is_shared else None
-            # Those releases allowed more tensors in one value.
-            data = entries.encode(self.walk, value) or encode(value)
-            self.saved[path] = Entry(data, into, not into)
-
     def apply(self, paths: Iterable[Path]) -> None:
         """Gives these slots their saved values."""
         self.look()

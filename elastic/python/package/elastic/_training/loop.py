@@ -16,7 +16,7 @@ from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 from _elastic import files, launch, native
 
-from .. import _callbacks
+from .. import _callbacks, _stored
 from .._base.wire import decode, decode_all, encode
 from .._callbacks import StepInfo
 from .._process import reseed, warn
@@ -98,7 +98,7 @@ class Loop:
     def load_state_dict(self, state_dict: dict[str, bytes], /) -> None:
         info, attributes, user_state = decode(state_dict["encoded"])
         self.info = StepInfo(*info)
-        self.tracker.migrate(attributes)
+        _stored.take_slots(self.tracker, attributes)
         self.user_state.clear()
         self.user_state.update(user_state)
 

@@ -6,8 +6,13 @@ use common::error::describe;
 use glob::{MatchOptions, Pattern};
 use yaml_rust2::Yaml;
 
-use super::{Wanted, choices, patterns::KEYWORDS};
-use crate::yaml;
+use super::{
+    Wanted, card, choices, current_selection, listed,
+    patterns::{NO_DATA, by_name},
+    read_listed,
+    select::Selection,
+};
+use crate::{download::Dataset, yaml};
 
 /// The extensions of data files. If several are equally common, the earliest here wins.
 const FORMATS: [&str; 7] = ["parquet", "jsonl", "json", "csv", "tsv", "arrow", "txt"];
@@ -15,8 +20,21 @@ const COMPRESSIONS: [&str; 4] = [".gz", ".zst", ".zstd", ".xz"];
 const METADATA: [&str; 5] =
     ["config.json", "dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json"];
 
-pub(super) const NO_DATA: &str = "it has no Parquet, JSON, CSV, Arrow or text files, and loading \
-    scripts are not run: save it with the datasets package, and give those files";
+/// What these rules select, with a warning if a new job would get other files.
+pub(super) fn selection(wanted: &Wanted, dataset: &Dataset) -> Result<Selection> {
+    let siblings = dataset.siblings();
+    let readme = read_listed(dataset, &siblings, card::README)?;
+    let trained = choose(wanted, &siblings, &String::from_utf8_lossy(&readme))?;
+    let current = current_selection(wanted, dataset).ok().map(|(_, current)| current);
+    let mut selection = Selection { trained, ..Selection::default() };
+    if let Some(current) = current.filter(|current| current.trained != selection.trained) {
+        selection.warnings.push(format!(
+            "this job keeps the files that it began with, but a new job would train on {}",
+            listed(&current.trained)
+        ));
+    }
+    Ok(selection)
+}
 
 /// The index of a file's extension in [`FORMATS`].
 fn format(name: &str) -> Option<usize> {
@@ -108,25 +126,6 @@ fn patterns(files: &Yaml, split: &str) -> Result<Option<Vec<String>>> {
             bail!(choices("splits", "#CONFIG/", splits.into_iter().map(|it| it.0)))
         }
         found => Ok(found.map(|(_, patterns)| patterns.clone())),
-    }
-}
-
-/// The files whose paths name the `wanted` split. If no path names a split, all are `train`.
-pub(super) fn by_name<T: AsRef<str>>(data: Vec<T>, wanted: &str) -> Result<Vec<T>> {
-    let split_of = |path: &T| {
-        let mut words = path.as_ref().split(|c: char| !c.is_ascii_alphabetic());
-        words.find_map(|word| KEYWORDS.iter().find(|(_, all)| all.contains(&word))).map(|it| it.0)
-    };
-    let mut splits = Vec::from_iter(data.iter().filter_map(split_of));
-    if splits.is_empty() && wanted == "train" {
-        return Ok(data);
-    }
-    splits.sort_unstable();
-    splits.dedup();
-    match splits.contains(&wanted) {
-        true => Ok(data.into_iter().filter(|path| split_of(path) == Some(wanted)).collect()),
-        false if splits.is_empty() => bail!("it has only the split train"),
-        false => bail!(choices("splits", "#/", splits.into_iter().map(String::from))),
     }
 }
 
