@@ -30,8 +30,8 @@ pub use layouts::{
     recompute::Recompute,
 };
 
-/// The configuration of an [`Engine`](crate::Engine).
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+/// The configuration of an [`Engine`](crate::Engine). Its JSON serves tests, and lacks some fields.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
     /// The model's shape, as [`registry::find`] gives it.
@@ -52,14 +52,9 @@ pub struct Config {
     pub device: Device,
     /// Folder of a prepared dataset (`dataset.json`, `train.tok`, `validation.tok`).
     pub dataset: PathBuf,
-}
-
-/// The settings of an [`Engine`](crate::Engine) that have defaults.
-#[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
-pub struct Options {
     /// [`Reduction::Fast`] gives up TRAJ-1 for the backend's own reductions and the fastest
     /// kernels.
+    #[serde(skip)]
     pub reduction: Reduction,
     /// Rounds each gradient, and every addition of the tree over micro-batches, to bfloat16. That
     /// halves the partial sums and their traffic. All ranks need the same value.
@@ -92,12 +87,6 @@ pub struct Options {
     pub replace_straggler_after: Option<Duration>,
     /// How long a step waits for one sample from a file system. The default is an hour.
     pub read_timeout: Option<Duration>,
-    /// Replaces [`Optimizer::name`] by any value of the key `optimizer.name`, such as `Muon`.
-    pub optimizer: Option<String>,
-    /// Muon's settings.
-    pub muon: MuonOptions,
-    /// Parameters with their own weight decay or learning rate.
-    pub param_groups: Vec<ParamGroup>,
     /// The weight of the squared logsumexp of the logits. It changes gradients, but not the losses
     /// that are reported.
     pub z_loss: f64,
@@ -106,6 +95,7 @@ pub struct Options {
     /// The step at which the learning rate's schedule begins. Its end stays where it is.
     pub schedule_start: u64,
     /// The spike filter, and the detection of explosions.
+    #[serde(skip)]
     pub spikes: Spikes,
     /// Steps in order, each with the sequences of a step from then on. They are multiples of
     /// [`Training::local_batch_size`], up to [`Training::global_batch_size`].
@@ -114,12 +104,12 @@ pub struct Options {
     pub mixtures: Vec<(u64, Vec<f64>)>,
 }
 
-/// AdamW (arXiv 1711.05101), Adam (arXiv 1412.6980) or SGD.
+/// The optimizer, such as AdamW (arXiv 1711.05101), Adam (arXiv 1412.6980), SGD or Muon.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Optimizer {
-    /// Which of them.
-    pub name: OptimizerName,
+    /// A value of the key `optimizer.name`.
+    pub name: String,
     /// Learning rate before the schedule's factor.
     pub lr: f64,
     /// Decay of the first moment.
@@ -132,19 +122,12 @@ pub struct Optimizer {
     pub weight_decay: f64,
     /// Of SGD: the part of the last update that goes on.
     pub momentum: f64,
-}
-
-/// What weight decay acts on.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum OptimizerName {
-    /// The weights, apart from the moments.
-    #[default]
-    AdamW,
-    /// The gradient, and so the moments.
-    Adam,
-    /// The gradient; there is one moment at most.
-    #[serde(rename = "SGD")]
-    Sgd,
+    /// Muon's settings.
+    #[serde(skip)]
+    pub muon: MuonOptions,
+    /// Parameters with their own weight decay or learning rate.
+    #[serde(skip)]
+    pub param_groups: Vec<ParamGroup>,
 }
 
 /// Warm-up, stable, decay (torchtitan's `lr_scheduler`).
@@ -164,7 +147,7 @@ pub struct LrScheduler {
 }
 
 /// Batches, steps and precision.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Training {
     /// Tokens of a sequence.
@@ -280,7 +263,7 @@ impl Config {
     pub(crate) fn rows<'a>(&self, ids: &'a [i64], model: &Chain) -> (Cow<'a, [i64]>, usize) {
         let Training { seq_len, local_batch_size, .. } = self.training;
         let mesh = &self.parallelism.mesh;
-        let groups = expert_batches(model.extensions(), mesh.tensor as usize);
+        let groups = expert_batches(&self.extensions, mesh.tensor as usize);
         let team = mesh.team() as usize;
         let context = mesh.context as usize;
         let compaction = Compaction::new(seq_len, local_batch_size, groups, team, context);
@@ -315,7 +298,8 @@ impl Config {
         }
     }
 
-    pub(crate) fn schedule(&self, start: u64) -> Schedule {
+    pub(crate) fn schedule(&self) -> Schedule {
+        let start = self.schedule_start;
         let LrScheduler { warmup_steps, total_steps, decay_ratio, decay_type, min_lr_factor } =
             self.lr_scheduler;
         let total_steps = total_steps.unwrap_or(self.training.steps).saturating_sub(start);
@@ -412,9 +396,17 @@ impl LrScheduler {
 
 impl Default for Optimizer {
     fn default() -> Self {
-        let name = OptimizerName::AdamW;
-        let (beta1, beta2) = (0.9, 0.95);
-        Self { name, lr: 8e-4, beta1, beta2, eps: 1e-8, weight_decay: 0.1, momentum: 0.0 }
+        Self {
+            name: "AdamW".into(),
+            lr: 8e-4,
+            beta1: 0.9,
+            beta2: 0.95,
+            eps: 1e-8,
+            weight_decay: 0.1,
+            momentum: 0.0,
+            muon: MuonOptions::default(),
+            param_groups: Vec::new(),
+        }
     }
 }
 
@@ -450,24 +442,15 @@ mod tests {
 
     fn good() -> Config {
         Config {
-            model: Shape::default(),
-            optimizer: Optimizer::default(),
-            lr_scheduler: LrScheduler::default(),
             training: Training {
                 seq_len: 128,
                 local_batch_size: 2,
                 global_batch_size: 8,
                 steps: 30,
                 max_norm: 1.0,
-                seed: 42,
-                dtype: Dtype::Float32,
-                activation_checkpoint: Recompute::Never,
-                documents: None,
+                ..Training::default()
             },
-            sharding: Sharding::Replicated,
-            parallelism: Parallelism::default(),
-            device: Device::Host,
-            dataset: PathBuf::from("data"),
+            ..Config::default()
         }
     }
 

@@ -26,13 +26,8 @@ pub mod tree;
 #[doc(hidden)]
 pub mod unstable;
 
-pub use config::{Config, Options};
-pub use device::{
-    Device, GpuMemory,
-    canary::{arithmetic_digest, canary_digest},
-    connect, gpus,
-    peak_flops::peak_flops,
-};
+pub use config::Config;
+pub use device::{Device, GpuMemory, canary::canary_digest, connect, gpus, peak_flops::peak_flops};
 pub use error::Error;
 pub use ffi::{cuda::load_cuda, keep_memory};
 pub use parallel::connector::Connector;

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use engine::Config;
-use job::{mesh::Mesh, model::Extensions, plan::Source};
+use job::{mesh::Mesh, plan::Source};
 use serde::{Deserialize, Serialize};
 
 /// The name of a Llama 3 whose weights start as zeros, which spares a dry run from drawing them.
@@ -13,7 +13,7 @@ pub const ZERO_LLAMA: &str = "zero-llama3";
 /// The result of a request, or its error message.
 pub type Reply = Result<serde_json::Value, String>;
 
-/// The fields of [`engine::Options`].
+/// Changes of a [`Config`] that tests vary.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Options {
     /// `elastic.reduction = "fast"`.
@@ -34,7 +34,7 @@ pub struct Options {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
     /// Replaces the engine with one that has no state.
-    Create(Box<Config>, Options, Box<Extensions>),
+    Create(Box<Config>, Options),
     /// Sets `parallelism.enable_async_tensor_parallel` for the engines that are created later.
     AsyncTensorParallel(bool),
     /// Connects to a generation, given its number and its members' addresses, and enters it.

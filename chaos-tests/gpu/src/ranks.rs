@@ -112,11 +112,8 @@ impl Ranks {
     #[track_caller]
     pub fn begin(&mut self, config: &Config, options: Options, members: usize) {
         self.members = self.sockets.len();
-        self.run(&Request::Create(
-            Box::new(config.clone()),
-            options,
-            Box::new(self.extensions.clone()),
-        ));
+        let config = Config { extensions: self.extensions.clone(), ..config.clone() };
+        self.run(&Request::Create(Box::new(config), options));
         self.join(members);
         self.run(&Request::Initialize);
     }

@@ -20,7 +20,7 @@ use engine::{Engine, config::Parallelism};
 use hub::{merged::VOCABULARY, saved::Saved, tokenizer::Tokenizer, weights};
 use job::tokens::TOKENIZER_FILE;
 
-use crate::settings::{engine_config, options, shape};
+use crate::settings::{engine_config, shape};
 
 /// The most tokens that a fine-tuned model sees at once.
 const MAX_CONTEXT: usize = 1 << 17;
@@ -124,14 +124,14 @@ fn generate(arguments: &Arguments) -> Result<String> {
         config.training.seq_len = context as u32;
     }
     let micro_batches = config.micro_batches().unwrap_or(1);
-    let mut settings = engine_config(&config, micro_batches)?;
+    let mut settings = engine_config(&config, micro_batches, Some(job))?;
     // One process computes, however many trained.
     settings.parallelism = Parallelism::default();
     if config.sft.enable {
         // Short examples do not shorten the context of a pretrained model.
         settings.training.seq_len = context;
     }
-    let mut engine = Engine::with_options(settings, options(&config, Some(job))?)?;
+    let mut engine = Engine::new(settings)?;
     let mut import =
         |weights: &dyn Source| anyhow::Ok(engine.import(weights, &checkpoint, &|| false)?);
     match stored {

@@ -12,8 +12,8 @@ use config::{
     schema::{self, Stragglers},
 };
 use engine::config::{
-    Config as EngineConfig, Decay, Dtype, LrScheduler, Optimizer, OptimizerName, Options,
-    Parallelism, Reduction, Reshard, Spikes, Training,
+    Config as EngineConfig, Decay, Dtype, LrScheduler, Optimizer, Parallelism, Reduction, Reshard,
+    Spikes, Training,
 };
 use engine::{
     Device,
@@ -26,27 +26,34 @@ pub(crate) fn shape(config: &Config) -> Result<Shape> {
     config.sized(registry::find(&keys.name.0, &keys.flavor.0)?)
 }
 
-/// The engine's configuration. `micro_batches` is the frozen global batch.
+/// The engine's configuration. `micro_batches` is the frozen global batch, and `checkpoints` the
+/// job's folder.
 ///
 /// # Errors
 /// One line that names the key.
-pub(crate) fn engine_config(config: &Config, micro_batches: u32) -> Result<EngineConfig> {
+pub(crate) fn engine_config(
+    config: &Config,
+    micro_batches: u32,
+    checkpoints: Option<&Path>,
+) -> Result<EngineConfig> {
     let model = shape(config)?;
     let separator = Separator::of(config)?;
-    let parallelism = &config.parallelism;
+    let Config { training, parallelism, elastic, .. } = config;
+    let step_timeout = Duration::from_secs_f64(elastic.step_timeout_s);
     let local = config.micro_batch_size() as usize;
     let scheduler = &config.lr_scheduler;
     Ok(EngineConfig {
         model,
         optimizer: Optimizer {
-            // `options` names it.
-            name: OptimizerName::default(),
+            name: config.optimizer.name.text(),
             lr: config.optimizer.lr,
             beta1: config.optimizer.beta1,
             beta2: config.optimizer.beta2,
             eps: config.optimizer.eps,
             weight_decay: config.optimizer.weight_decay,
             momentum: config.optimizer.momentum,
+            muon: config.muon(),
+            param_groups: config.param_groups()?,
         },
         lr_scheduler: LrScheduler {
             warmup_steps: scheduler.warmup_steps,
@@ -60,12 +67,12 @@ pub(crate) fn engine_config(config: &Config, micro_batches: u32) -> Result<Engin
             min_lr_factor: scheduler.min_lr_factor,
         },
         training: Training {
-            seq_len: config.training.seq_len as usize,
+            seq_len: training.seq_len as usize,
             local_batch_size: local,
             global_batch_size: local * micro_batches as usize,
-            steps: config.training.steps,
-            max_norm: config.training.max_norm,
-            seed: config.training.seed,
+            steps: training.steps,
+            max_norm: training.max_norm,
+            seed: training.seed,
             dtype: dtype(config),
             activation_checkpoint: config.recompute(),
             documents: separator.map(|separator| match separator {
@@ -89,7 +96,32 @@ pub(crate) fn engine_config(config: &Config, micro_batches: u32) -> Result<Engin
             disable_loss_parallel: parallelism.disable_loss_parallel,
         },
         device: Device::Host,
-        dataset: PathBuf::from(&config.training.dataset_path),
+        dataset: PathBuf::from(&training.dataset_path),
+        reduction: reduction(config),
+        bfloat16_sums: config.sums_in_bfloat16(),
+        cpu_offload: training.enable_cpu_offload,
+        pinned_staging: config.checkpoint.async_mode == schema::AsyncMode::AsyncWithPinnedMem,
+        async_tensor_parallel: parallelism.enable_async_tensor_parallel,
+        threads: elastic.compute_threads as u16,
+        extensions: config.extensions()?,
+        base_weights: checkpoints.and_then(|folder| config.base_weights(folder)),
+        padding_idx: config.model.padding_idx.map(i64::from),
+        sdc_check_interval: elastic.sdc_check_interval,
+        detect_stragglers: elastic.stragglers != Stragglers::Off,
+        rebalance: matches!(elastic.stragglers, Stragglers::Rebalance | Stragglers::Replace),
+        replace_straggler_after: (elastic.stragglers == Stragglers::Replace)
+            .then_some(step_timeout),
+        read_timeout: Some(step_timeout),
+        z_loss: training.z_loss_coeff,
+        router_z_loss: training.router_z_loss_coeff,
+        schedule_start: scheduler.start_step,
+        spikes: Spikes::new(
+            training.spike_sigma,
+            training.spike_window,
+            training.max_high_loss_steps,
+        ),
+        batch_sizes: training.batch_size_schedule.0.clone(),
+        mixtures: config.mixture_schedule()?,
     })
 }
 
@@ -98,38 +130,6 @@ pub(crate) fn reduction(config: &Config) -> Reduction {
         schema::Reduction::Ordered => Reduction::Ordered,
         schema::Reduction::Fast => Reduction::Fast,
     }
-}
-
-/// How the engine extends the model and uses its device. `checkpoints` is the job's folder.
-pub(crate) fn options(config: &Config, checkpoints: Option<&Path>) -> Result<Options> {
-    let mut options = Options::default();
-    options.extensions = config.extensions()?;
-    options.base_weights = checkpoints.and_then(|folder| config.base_weights(folder));
-    options.reduction = reduction(config);
-    options.schedule_start = config.lr_scheduler.start_step;
-    options.bfloat16_sums = config.sums_in_bfloat16();
-    options.padding_idx = config.model.padding_idx.map(i64::from);
-    options.cpu_offload = config.training.enable_cpu_offload;
-    options.pinned_staging = config.checkpoint.async_mode == schema::AsyncMode::AsyncWithPinnedMem;
-    options.async_tensor_parallel = config.parallelism.enable_async_tensor_parallel;
-    options.optimizer = Some(config.optimizer.name.text());
-    (options.param_groups, options.muon) = (config.param_groups()?, config.muon());
-    let training = &config.training;
-    (options.z_loss, options.router_z_loss) = (training.z_loss_coeff, training.router_z_loss_coeff);
-    options.spikes =
-        Spikes::new(training.spike_sigma, training.spike_window, training.max_high_loss_steps);
-    options.batch_sizes.clone_from(&training.batch_size_schedule.0);
-    options.mixtures = config.mixture_schedule()?;
-    let elastic = &config.elastic;
-    options.threads = elastic.compute_threads as u16;
-    options.sdc_check_interval = elastic.sdc_check_interval;
-    options.detect_stragglers = elastic.stragglers != Stragglers::Off;
-    options.rebalance = matches!(elastic.stragglers, Stragglers::Rebalance | Stragglers::Replace);
-    let step_timeout = Duration::from_secs_f64(elastic.step_timeout_s);
-    options.replace_straggler_after =
-        (elastic.stragglers == Stragglers::Replace).then_some(step_timeout);
-    options.read_timeout = Some(step_timeout);
-    Ok(options)
 }
 
 /// The type that is computed in.

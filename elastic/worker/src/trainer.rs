@@ -56,7 +56,7 @@ use crate::{
     generate::speak_until,
     out_of_memory,
     profile::Profiler,
-    settings::{dtype, engine_config, options, reduction, shape},
+    settings::{dtype, engine_config, reduction, shape},
 };
 
 /// What the sample at the end looks like.
@@ -187,11 +187,10 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings)> {
 
 impl EngineTrainer {
     fn new_engine(&self, micro_batches: u32) -> Result<Engine> {
-        let mut config = engine_config(&self.config, micro_batches)?;
+        let mut config = engine_config(&self.config, micro_batches, Some(&self.checkpoint_folder))?;
         config.parallelism.mesh = self.parallel;
         config.device = self.device;
-        let options = options(&self.config, Some(&self.checkpoint_folder))?;
-        let mut engine = catch_out_of_memory(|| Engine::with_options(config, options))?;
+        let mut engine = catch_out_of_memory(|| Engine::new(config))?;
         engine.use_corpus(self.corpus.clone());
         engine.skip_batches(&self.config.training.skip_batches.0);
         engine.keep_ledger(&unused(&self.ledger))?;

@@ -3,10 +3,11 @@
 use serde::{Deserialize, Serialize};
 
 /// How parameters and optimizer state are spread over the data-parallel ranks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Sharding {
     /// Every rank holds everything.
+    #[default]
     Replicated,
     /// The optimizer state and the fp32 master weights are sharded (ZeRO-1).
     Zero1,

@@ -10,7 +10,7 @@ use layouts::{
 use tch::{Kind, Tensor};
 
 use crate::{
-    Config, Device, Options,
+    Config, Device,
     config::Reduction,
     layout::Layout,
     model::{
@@ -51,7 +51,7 @@ pub struct Chain {
     skips_unlabelled: bool,
     /// See [`crate::model::matmul::prefers_upcast`].
     pub(crate) upcasts: bool,
-    /// See [`Options::async_tensor_parallel`].
+    /// See [`Config::async_tensor_parallel`].
     overlaps: bool,
     /// TP groups that divide the sequences of a micro-batch, under expert parallelism.
     pub(super) expert_ranks: usize,
@@ -96,10 +96,9 @@ impl Chain {
         whole: &Outline,
         adapters: Option<&Outline>,
         config: &Config,
-        options: &Options,
     ) -> Self {
         let (training, lanes, extensions) =
-            (&config.training, config.parallelism.mesh.tensor.max(1), options.extensions.clone());
+            (&config.training, config.parallelism.mesh.tensor.max(1), config.extensions.clone());
         let keeps = training.activation_checkpoint.blocks(&Footprint::of(whole), lanes);
         let mut chain =
             Self::unbound(model, config.device, training.seq_len, training.dtype.kind(), keeps);
@@ -115,10 +114,10 @@ impl Chain {
         };
         Self {
             weights: adapters.unwrap_or(whole).units().enumerate().map(weights).collect(),
-            padding_idx: options.padding_idx,
-            z_loss: options.z_loss,
-            router_z_loss: options.router_z_loss,
-            overlaps: options.async_tensor_parallel && config.device.torch().is_cuda(),
+            padding_idx: config.padding_idx,
+            z_loss: config.z_loss,
+            router_z_loss: config.router_z_loss,
+            overlaps: config.async_tensor_parallel && config.device.torch().is_cuda(),
             expert_ranks: expert_batches(&extensions, lanes as usize),
             extensions,
             ..chain

@@ -16,7 +16,7 @@ impl Engine {
     pub(crate) fn open_batches(&self) -> Result<Batches, Error> {
         let seed = self.config.training.seed;
         let mixture = self.mixture(Split::Train)?;
-        let mut entries = self.options.mixtures.iter();
+        let mut entries = self.config.mixtures.iter();
         if let Some((step, weights)) = entries.find(|(_, of)| mixture.reweighted(of).is_none()) {
             let (key, value) = ("training.mixture_schedule", format!("{step}: {weights:?}"));
             let rule = format!("needs a weight for each of {} datasets", mixture.files().len());
@@ -32,7 +32,7 @@ impl Engine {
     /// Moves to the batch of `step`, and waits for this rank's part of it.
     pub(crate) fn seek_data(&mut self, step: Step, abort: &dyn Fn() -> bool) -> Result<(), Error> {
         let size = self.batch_size(step);
-        let weights = schedule::current(&self.options.mixtures, step);
+        let weights = schedule::current(&self.config.mixtures, step);
         self.batches.as_mut().ok_or(Error::NotEntered)?.set_stage(size, weights.map(Vec::as_slice));
         let cursor = self.cursor_after(step);
         self.batches.as_mut().ok_or(Error::NotEntered)?.seek(step, &cursor);
@@ -46,7 +46,7 @@ impl Engine {
                 recomputes.then(|| self.checked_micro_batch(step) % parallel.shares.total());
             parallel.turns().into_iter().flatten().chain(checked).collect()
         };
-        batches.prefetch(step, micro_batches, self.options.read_timeout, abort)
+        batches.prefetch(step, micro_batches, self.config.read_timeout, abort)
     }
 
     fn mixture(&self, split: Split) -> Result<Mixture, Error> {

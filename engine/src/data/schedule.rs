@@ -6,17 +6,17 @@
 use job_types::Step;
 use layouts::stragglers::Workload;
 
-use crate::{Config, Engine, Options, config::Error};
+use crate::{Config, Engine, config::Error};
 
 /// The value after `step` steps, unless no entry has begun yet.
 pub(super) fn current<T>(schedule: &[(u64, T)], step: Step) -> Option<&T> {
     schedule.iter().rfind(|(from, _)| *from <= step.0).map(|(_, value)| value)
 }
 
-pub(crate) fn check(config: &Config, options: &Options) -> Result<(), Error> {
+pub(crate) fn check(config: &Config) -> Result<(), Error> {
     let (local, most) = (config.training.local_batch_size, config.training.global_batch_size);
     let fits = |size: u64| (1..=most as u64).contains(&size) && size.is_multiple_of(local as u64);
-    match options.batch_sizes.iter().find(|(_, size)| !fits(*size)) {
+    match config.batch_sizes.iter().find(|(_, size)| !fits(*size)) {
         None => Ok(()),
         Some((step, size)) => Err(Error::Invalid {
             key: "training.batch_size_schedule",
@@ -30,7 +30,7 @@ impl Engine {
     /// The number of sequences in the step after `step`.
     pub(crate) fn batch_size(&self, step: Step) -> u64 {
         let largest = self.config.training.global_batch_size as u64;
-        current(&self.options.batch_sizes, step).copied().unwrap_or(largest)
+        current(&self.config.batch_sizes, step).copied().unwrap_or(largest)
     }
 
     /// The number of micro-batches in the step after `step`.
@@ -41,7 +41,7 @@ impl Engine {
     /// The total number of sequences in the `count` steps after `step`.
     pub(crate) fn sequences(&self, step: Step, count: u64) -> u64 {
         let end = step.0.saturating_add(count);
-        let changes = self.options.batch_sizes.iter().map(|(from, _)| *from);
+        let changes = self.config.batch_sizes.iter().map(|(from, _)| *from);
         let changes = changes.filter(|from| (step.0..end).contains(from));
         let spans = [step.0].into_iter().chain(changes.clone()).zip(changes.chain([end]));
         let span = |(from, to): (u64, u64)| self.batch_size(Step(from)).saturating_mul(to - from);

@@ -20,11 +20,6 @@ use crate::{
 /// Long enough to run both the vectorized loop and the remainder of every kernel.
 const SEQ_LEN: usize = 67;
 
-/// [`canary_digest`] for a float32 job.
-pub fn arithmetic_digest(device: Device) -> Result<[u8; 32], Error> {
-    canary_digest(device, Dtype::Float32)
-}
-
 /// SHA-256 of the loss and the updated weights after one forward, backward and optimizer step of
 /// a small model in `dtype`, with a loss divisor of 1. It costs tens of milliseconds.
 ///
@@ -99,7 +94,7 @@ mod tests {
 
     #[test]
     fn a_machine_agrees_with_itself_on_any_thread() {
-        let digest = || arithmetic_digest(Device::Host).expect("libtorch computes");
+        let digest = || canary_digest(Device::Host, Dtype::Float32).expect("libtorch computes");
         assert_eq!(digest(), std::thread::spawn(digest).join().expect("no panic"));
     }
 

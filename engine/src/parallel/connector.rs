@@ -53,7 +53,7 @@ impl Engine {
         let config = self.config();
         Connector {
             device: config.device,
-            reduction: self.options.reduction,
+            reduction: self.config.reduction,
             parallel: config.parallelism.mesh,
             sharding: config.sharding,
             placement: self.placement.clone(),

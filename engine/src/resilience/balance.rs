@@ -63,12 +63,12 @@ impl Engine {
     ) -> Result<(), Error> {
         let Some(cluster) = &mut self.protection.cluster else { return Ok(()) };
         let gpu = self.config.device.torch().is_cuda().then_some(GpuOptions {
-            cpu_offload: self.options.cpu_offload,
-            fast_reduction: self.options.reduction == Reduction::Fast,
+            cpu_offload: self.config.cpu_offload,
+            fast_reduction: self.config.reduction == Reduction::Fast,
         });
         let run = Estimator {
             micro_batches: self.config.micro_batches(),
-            bfloat16_sums: self.options.bfloat16_sums,
+            bfloat16_sums: self.config.bfloat16_sums,
             ..run
         };
         Ok(cluster.limit_rebalancing(comm, (run, gpu), spare, deadline)?)
@@ -76,7 +76,7 @@ impl Engine {
 
     /// Redistributes the micro-batches of the next steps. `slowdowns` has each rank's compute time,
     /// in percent of the usual one. All ranks must pass the same values. It has no effect without
-    /// [`crate::Options::detect_stragglers`], whose measurements also rebalance.
+    /// [`crate::Config::detect_stragglers`], whose measurements also rebalance.
     pub fn rebalance(&mut self, slowdowns: &[u32]) {
         if let Some(cluster) = &mut self.protection.cluster
             && let Some(parallel) = &self.parallel

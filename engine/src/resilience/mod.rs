@@ -42,9 +42,9 @@ impl Engine {
         deadline: Instant,
     ) -> Result<(), Error> {
         self.check_mesh(comm)?;
-        let (place, detects) = ((self.place()?.mesh, host), self.options.detect_stragglers);
+        let (place, detects) = ((self.place()?.mesh, host), self.config.detect_stragglers);
         let cluster = Cluster::introduce(comm, place, policy, detects, deadline)?;
-        self.copy_threads = cluster.copy_threads().max(self.options.threads.into());
+        self.copy_threads = cluster.copy_threads().max(self.config.threads.into());
         self.protection.cluster = Some(cluster);
         Ok(())
     }

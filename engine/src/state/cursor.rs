@@ -79,10 +79,10 @@ impl Engine {
         policy::divergence(self.position()?, self.cursor.non_finite, limit)
     }
 
-    /// The run of high losses that training is in, if [`crate::Options::spikes`] looks for them.
+    /// The run of high losses that training is in, if [`crate::Config::spikes`] looks for them.
     #[must_use]
     pub fn loss_rise(&self) -> Option<Rise> {
-        self.position().and(self.cursor.losses.rise(self.options.spikes))
+        self.position().and(self.cursor.losses.rise(self.config.spikes))
     }
 
     /// The cursor at the first sample of the step after `step`.
@@ -98,7 +98,7 @@ impl Engine {
         let mut next = self.cursor_after(step).advanced(batches, self.batch_size(step));
         next.non_finite = if is_ordinary { 0 } else { self.cursor.non_finite + 1 };
         next.last_loss = verdict.loss.is_finite().then_some(verdict.loss.to_bits());
-        next.losses.observe(self.options.spikes, verdict, batches.map_or(0, Batches::identity));
+        next.losses.observe(self.config.spikes, verdict, batches.map_or(0, Batches::identity));
         next
     }
 }

@@ -89,7 +89,7 @@ impl Engine {
         let whole = Vec::from_iter(whole.iter().enumerate().filter(|(_, param)| !param.is_copy()));
 
         let room = whole.len() * save::room(size_of::<f32>());
-        let options = (self.state.store.device(), self.options.pinned_staging);
+        let options = (self.state.store.device(), self.config.pinned_staging);
         let (pending, download) = save::stage(pieces, room, staging, options, |copy| {
             if rank > 0 {
                 return Ok::<_, Error>(());

@@ -9,7 +9,7 @@ use layouts::{
 use shards::unstable::expert_parallel_layout;
 
 use crate::{
-    Config, Device, Error, Options, config,
+    Config, Device, Error, config,
     device::cuda,
     layout::Layout,
     model::{Chain, registry, unit::flash::wide::wide_attention_falls_back},
@@ -28,8 +28,8 @@ pub(super) struct Built {
     pub(super) base: Option<Arc<Base>>,
 }
 
-pub(super) fn build(config: &Config, options: &Options) -> Result<Built, Error> {
-    let extensions = &options.extensions;
+pub(super) fn build(config: &Config) -> Result<Built, Error> {
+    let extensions = &config.extensions;
     let model = registry::build(&config.model).map_err(config::Error::from)?;
     let whole = extensions.apply(&config.model, model.outline()).map_err(config::Error::from)?;
     config.validate_for(&Footprint::of(&whole))?;
@@ -42,11 +42,11 @@ pub(super) fn build(config: &Config, options: &Options) -> Result<Built, Error> 
     let balance_step = extensions.moe.as_ref().and_then(|moe| moe.load_balance_coeff);
     let layout = expert_parallel_layout(trained.parameters(), lanes, tp_groups)?;
     let layout = Arc::new(layout.with_balance_step(balance_step));
-    check(config, options, &whole, &layout)?;
+    check(config, &whole, &layout)?;
     // Tests FlashAttention on wide heads now. Attention looks up the cached result.
     wide_attention_falls_back(config.device, config.training.dtype, &config.model)?;
     let base = extensions.lora.as_ref().map(|lora| {
-        Base::new(whole.parameters(), lora, config, tp_groups, options.base_weights.clone())
+        Base::new(whole.parameters(), lora, config, tp_groups, config.base_weights.clone())
     });
     let base = base.transpose()?.map(Arc::new);
     let is_fsdp = config.sharding.cuts_gradients();
@@ -63,23 +63,18 @@ pub(super) fn build(config: &Config, options: &Options) -> Result<Built, Error> 
     // `packed` is the layout in which the frozen weights are stored, quantized or not.
     let placement = placement_of(&layout, trained)
         .with_base(base.as_ref().map(|base| placement_of(&base.packed, &whole)));
-    let model = Chain::of(model, &whole, adapters.as_ref(), config, options);
+    let model = Chain::of(model, &whole, adapters.as_ref(), config);
     Ok(Built { model, layout, placement, base })
 }
 
 /// Refuses what the mesh or the device cannot compute.
-fn check(
-    config: &Config,
-    options: &Options,
-    whole: &Outline,
-    layout: &Layout,
-) -> Result<(), Error> {
+fn check(config: &Config, whole: &Outline, layout: &Layout) -> Result<(), Error> {
     let (batch, lanes) = (config.training.local_batch_size, layout.lanes());
     if !batch.is_multiple_of(layout.batches()) {
         let rule = format!("must be a multiple of EP / TP = {}", layout.batches());
         return Err(invalid("training.local_batch_size", batch, rule));
     }
-    let Some(float8) = &options.extensions.float8 else { return Ok(()) };
+    let Some(float8) = &config.extensions.float8 else { return Ok(()) };
     let fits = check_float8_shards(float8, whole, lanes / layout.batches());
     fits.map_err(|rule| invalid("parallelism.tensor_parallel_degree", lanes, rule))?;
     if let (Device::Gpu(index), false) = (config.device, float8.emulate) {

@@ -50,7 +50,7 @@ impl Engine {
         for round in 0..count.div_ceil(pipelines) {
             let index = round * pipelines + own_pipeline;
             let upcoming = (index..count).step_by(pipelines as usize);
-            validation.prefetch(upcoming, self.options.read_timeout, abort)?;
+            validation.prefetch(upcoming, self.config.read_timeout, abort)?;
             let mut pass = match index < count {
                 true => {
                     let ids = validation.batch(index)?.ids;

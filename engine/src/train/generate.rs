@@ -93,10 +93,10 @@ impl Engine {
             };
             tensors.push(joined.to_device(device)?.shaped(&param.whole)?);
         }
-        let (mut config, mut options) = (self.config.clone(), self.options.clone());
+        let mut config = self.config.clone();
         // Float8 kernels cannot take every number of tokens.
-        (config.parallelism, options.extensions.float8) = Default::default();
-        let Built { mut model, placement, base, .. } = build(&config, &options)?;
+        (config.parallelism, config.extensions.float8) = Default::default();
+        let Built { mut model, placement, base, .. } = build(&config)?;
         model.upcasts = self.state.compute.model().upcasts;
         if let Some(base) = base {
             let words = if self.state.shard() == Shard::WHOLE && self.layout.lanes() == 1 {

@@ -15,7 +15,7 @@ use tch::{Device, Kind, Tensor};
 use transport::collective::Reduction;
 
 use crate::{
-    Config, Error, Options,
+    Config, Error,
     device::Flat,
     layout::{Layout, Param, Split},
     model::{self, Group},
@@ -79,11 +79,11 @@ impl Bucket {
 impl<'a> Reducer<'a> {
     pub(super) fn new(
         config: &Config,
-        &Options { reduction, bfloat16_sums, .. }: &Options,
         placement: &'a Placement,
         state: &State,
         parallel: &ParallelContext,
     ) -> Self {
+        let &Config { reduction, bfloat16_sums, .. } = config;
         let device = config.device.torch();
         let total = parallel.shares.total();
         let mesh = &parallel.mesh;

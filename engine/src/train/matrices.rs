@@ -82,14 +82,14 @@ mod tests {
     use layouts::{Sharding, mesh::Parallel, model::find};
 
     use super::*;
-    use crate::{Options, config, layout::Layout, train::build::units};
+    use crate::{config, layout::Layout, train::build::units};
 
     #[test]
     fn a_rank_of_1024_gathers_few_matrices_of_llama_70b() {
         let outline = find("llama3", "70B").unwrap().outline().unwrap();
         let layout = std::sync::Arc::new(Layout::new(outline.parameters()).unwrap());
-        let options = Options { optimizer: Some("Muon".into()), ..Options::default() };
-        let optimizers = Optimizers::new(&config::Optimizer::default(), &options, &layout).unwrap();
+        let muon = config::Optimizer { name: "Muon".into(), ..Default::default() };
+        let optimizers = Optimizers::new(&muon, &layout).unwrap();
         let units = units(&layout, &outline);
         let placement = Placement::new(layout, units, 0, (1, Default::default()));
         let mesh = Parallel::default().over(Sharding::Zero3, 1, 1024);

@@ -48,7 +48,7 @@ use super::{
 };
 use crate::{
     Error,
-    config::{Config, Dtype, Options},
+    config::{Config, Dtype},
     data::{Batches, Corpus, Ledger},
     device::Flat,
     layout::Layout,
@@ -72,7 +72,6 @@ const BALLOT_LIMIT: usize = 16 << 20;
 #[derive(Debug)]
 pub struct Engine {
     pub(crate) config: Config,
-    pub(crate) options: Options,
     pub(crate) layout: Arc<Layout>,
     pub(crate) placement: Placement,
     pub(crate) state: State,
@@ -125,30 +124,22 @@ impl Engine {
     /// # Errors
     /// [`Error::Config`].
     pub fn new(config: Config) -> Result<Self, Error> {
-        Self::with_options(config, Options::default())
-    }
-
-    /// [`Self::new`] with other options than the default ones.
-    ///
-    /// # Errors
-    /// [`Error::Config`].
-    pub fn with_options(config: Config, options: Options) -> Result<Self, Error> {
-        config.device.select(options.reduction)?;
-        if options.threads > 1 {
-            tch::set_num_threads(options.threads.into());
+        config.device.select(config.reduction)?;
+        if config.threads > 1 {
+            tch::set_num_threads(config.threads.into());
         }
-        let Built { model, layout, placement, base } = build(&config, &options)?;
-        crate::data::schedule::check(&config, &options)?;
+        let Built { model, layout, placement, base } = build(&config)?;
+        crate::data::schedule::check(&config)?;
         let compute = ComputeWeights::new(&config, &placement, base.clone(), model);
         let state_device =
-            if options.cpu_offload { tch::Device::Cpu } else { config.device.torch() };
-        let optimizers = Optimizers::new(&config.optimizer, &options, &layout)?;
+            if config.cpu_offload { tch::Device::Cpu } else { config.device.torch() };
+        let optimizers = Optimizers::new(&config.optimizer, &layout)?;
         let (slots, devices) = (optimizers.state, [state_device, config.device.torch()]);
-        let is_ordered = options.reduction == Reduction::Ordered;
+        let is_ordered = config.reduction == Reduction::Ordered;
         Ok(Self {
             state: State::fresh(compute, Store::fresh(placement.clone(), slots, devices), base),
             optimizers: Arc::new(optimizers),
-            schedule: config.schedule(options.schedule_start),
+            schedule: config.schedule(),
             batches: None,
             corpus: None,
             cursor: Cursor::default(),
@@ -158,16 +149,15 @@ impl Engine {
             gradient: None,
             matrices: None,
             protection: Protection {
-                check_interval: if is_ordered { options.sdc_check_interval } else { 0 },
-                rebalances: options.rebalance,
-                replace_after: options.replace_straggler_after,
+                check_interval: if is_ordered { config.sdc_check_interval } else { 0 },
+                rebalances: config.rebalance,
+                replace_after: config.replace_straggler_after,
                 sharding: config.sharding,
                 cluster: None,
                 corruption: None,
             },
             copy_threads: 1,
             flips_bits: false,
-            options,
             placement,
             layout,
             config,
@@ -330,7 +320,7 @@ impl Engine {
         self.check_mesh(comm)?;
         let parallel = self.parallel.as_mut().ok_or(Error::NotEntered)?;
         let device = self.config.device;
-        parallel.connect_peers(comm, (device, self.options.reduction), deadline)?;
+        parallel.connect_peers(comm, (device, self.config.reduction), deadline)?;
         let plan = self.matrices.as_ref().filter(|_| comm.is_stream_ordered());
         plan.map_or(Ok(()), |plan| Ok(plan.connect_peers(comm, deadline)?))
     }
@@ -421,13 +411,7 @@ impl Engine {
             return Err(Error::NotEntered);
         };
         Ok(Executor {
-            reducer: Reducer::new(
-                &self.config,
-                &self.options,
-                &self.placement,
-                &self.state,
-                parallel,
-            ),
+            reducer: Reducer::new(&self.config, &self.placement, &self.state, parallel),
             comms: parallel.connect(comm, deadline)?,
             step,
             divisor,
@@ -463,7 +447,7 @@ impl Engine {
 
     /// The update of the next step, unless it is skipped. Its learning rate is the schedule's factor.
     fn update(&self, verdict: &Verdict) -> Option<Update> {
-        let is_spike = self.cursor.losses.is_spike(self.options.spikes, verdict);
+        let is_spike = self.cursor.losses.is_spike(self.config.spikes, verdict);
         Some(Update {
             scale: verdict.scale(self.divisor()).filter(|_| verdict.updates() && !is_spike)?,
             lr: self.schedule.factor(verdict.step),

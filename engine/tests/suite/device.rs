@@ -1,7 +1,7 @@
 //! The engine's device options on the CPU. `chaos-tests/gpu` tests them on GPUs.
 
 use engine::{
-    Config, Device, Engine, Options,
+    Config, Device, Engine,
     config::{Parallel, Reduction, Sharding},
 };
 
@@ -16,12 +16,10 @@ fn fast_reduction_gives_the_same_gradient_up_to_rounding() {
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 20_000);
     let norms = |reduction, sharding, shards, context, ranks| {
-        let mut config = Config { sharding, ..config(folder.path()) };
+        let mut config = Config { sharding, reduction, ..config(folder.path()) };
         config.parallelism.mesh = Parallel { layers: 2, shards, context, ..Parallel::default() };
-        let mut options = Options::default();
-        options.reduction = reduction;
         mesh(token(1), ranks, |comm| {
-            let mut engine = Engine::with_options(config.clone(), options.clone()).unwrap();
+            let mut engine = Engine::new(config.clone()).unwrap();
             place(&mut engine, comm);
             engine.initialize();
             [(); 3].map(|()| step(&mut engine, comm).grad_norm)

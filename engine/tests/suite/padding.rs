@@ -4,7 +4,7 @@ use std::{fs, path::Path, sync::Mutex};
 
 use datasets::examples::{MASKED, STARTS, encode_header};
 use engine::{
-    Config, Options,
+    Config,
     config::{PipelineSchedule, Recompute, Sharding},
     model::{Error, Family, Model, Outline, Shape, Unit, registry},
 };
@@ -28,15 +28,15 @@ const SEQ_LEN: usize = 128;
 const SEQUENCES: [&[usize]; 6] = [&[128], &[10], &[20, 6], &[12], &[40], &[8, 4, 4]];
 
 /// A job whose steps have all sequences, in three micro-batches.
-fn configure(folder: &Path, layout: Layout) -> Config {
-    configure_with(folder, layout, STARTS | MASKED)
+fn configure(folder: &Path, layout: Layout, extensions: &Extensions) -> Config {
+    configure_with(folder, layout, extensions, STARTS | MASKED)
 }
 
 /// `first` has the flags of each sequence's first token. Without [`STARTS`], the examples mean the
 /// same, but the engine keeps their padding.
-fn configure_with(folder: &Path, layout: Layout, first: u32) -> Config {
-    let mut config = extensions::configure(folder, layout);
-    config.training.seq_len = SEQ_LEN;
+fn configure_with(folder: &Path, layout: Layout, extensions: &Extensions, first: u32) -> Config {
+    let mut config = extensions::configure(folder, layout, extensions);
+    (config.training.seq_len, config.sdc_check_interval) = (SEQ_LEN, 1);
     let mut tokens = Vec::new();
     for (index, examples) in SEQUENCES.iter().enumerate() {
         for &length in *examples {
@@ -66,17 +66,10 @@ fn configure_with(folder: &Path, layout: Layout, first: u32) -> Config {
     config
 }
 
-fn options(extensions: &Extensions) -> Options {
-    let mut options = Options::default();
-    options.extensions = extensions.clone();
-    options.sdc_check_interval = 1;
-    options
-}
-
 /// The losses and gradient norms of two steps, and then the validation loss.
-fn results(config: &Config, options: &Options) -> Vec<f64> {
+fn results(config: &Config) -> Vec<f64> {
     let mut all = mesh(token(1), config.parallelism.mesh.team() as usize, |comm| {
-        let mut engine = engines(config, options, 1).remove(0);
+        let mut engine = engines(config, 1).remove(0);
         place(&mut engine, comm);
         engine.initialize();
         let reports = [(); 2].map(|()| step(&mut engine, comm));
@@ -136,10 +129,11 @@ fn blocks_compute_only_examples_and_the_head_only_labels_if_the_model_allows_it(
         build: |shape| Counting::build(shape, |outline| outline.facts.context_parallel = false),
     });
     let folder = tempfile::tempdir().unwrap();
-    let mut config = configure(folder.path(), (Sharding::Replicated, [1, 1, 1, 0], 1));
+    let mut config =
+        configure(folder.path(), (Sharding::Replicated, [1, 1, 1, 0], 1), &Extensions::default());
     let mut run = |name: &str| {
         config.model.name = name.into();
-        let results = results(&config, &options(&Extensions::default()));
+        let results = results(&config);
         (results, std::mem::take(&mut *COMPUTED.lock().unwrap()))
     };
     let (padded, computed) = run("mixing");
@@ -175,7 +169,7 @@ fn skipping_the_padding_changes_only_the_rounding() {
     ] {
         let [padded, compact] = [MASKED, STARTS | MASKED].map(|first| {
             let layout = (Sharding::Zero3, [1, context, tensor, 0], 0);
-            results(&configure_with(folder.path(), layout, first), &options(&extensions))
+            results(&configure_with(folder.path(), layout, &extensions, first))
         });
         assert!(is_close(&padded, &compact, tolerance), "{padded:?} {compact:?} {extensions:?}");
     }
@@ -192,17 +186,19 @@ fn traj_1_examples_of_mixed_lengths_give_the_same_bits_on_every_mesh() {
         (&plain, (Sharding::Zero2, [2, 2, 1, 0], 4), PipelineSchedule::OneForwardOneBackward),
         (&experts, (Sharding::Zero3, [2, 1, 2, 0], 4), PipelineSchedule::GPipe),
     ] {
-        let options = options(extensions);
         let [_, context, tensor, _] = layout.1;
         let team = (context * tensor) as usize;
-        let smallest =
-            configure(folder.path(), (Sharding::Replicated, [1, context, tensor, 0], team));
-        let mut config = configure(folder.path(), layout);
+        let smallest = configure(
+            folder.path(),
+            (Sharding::Replicated, [1, context, tensor, 0], team),
+            extensions,
+        );
+        let mut config = configure(folder.path(), layout, extensions);
         config.parallelism.schedule = schedule;
         config.training.activation_checkpoint = Recompute::Every(2);
         let expected = Mutex::new(None);
         for (config, ranks) in [(&smallest, team), (&config, layout.2)] {
-            generation(config, ranks, engines(config, &options, ranks), |engine, comm| {
+            generation(config, ranks, engines(config, ranks), |engine, comm| {
                 train(engine, comm, Step(2));
                 let loss = engine.evaluate(comm, None, &|| false, deadline()).unwrap();
                 let found = (loss, engine.digests(comm, deadline()).unwrap());

@@ -3,41 +3,41 @@
 use std::{collections::BTreeSet, fs, path::Path};
 
 use engine::{
-    Config, Engine, Options,
+    Config, Engine,
     config::{Dtype, PipelineSchedule, Sharding, Spikes},
 };
 use job_types::Step;
 use layouts::model::Extensions;
 
 use crate::{
-    extensions::{cases, configure, engines, first_steps, save},
+    extensions::{cases, configure, engines, first_steps, save, team},
     loopback::mesh,
     resilience::{Layout, generation, seal, train},
     support::{dataset, deadline, place, step, token},
 };
 
-fn recipe(extensions: Extensions) -> Options {
-    let mut options = Options::default();
-    (options.extensions, options.sdc_check_interval) = (extensions, 2);
-    (options.z_loss, options.router_z_loss) = (0.01, 0.01);
-    options.optimizer = Some("Muon".into());
-    options.param_groups = ["tok_* weight_decay=0 lr_scale=2", "*.1.*wo.weight muon=false"]
-        .map(|group| group.parse().unwrap())
-        .into();
-    options.batch_sizes = vec![(0, 2), (1, 4), (2, 6), (4, 2)];
-    options.mixtures = vec![(0, vec![1.0, 0.0]), (2, vec![1.0, 2.0]), (5, vec![0.0, 1.0])];
+fn recipe(folder: &Path, layout: Layout, extensions: &Extensions) -> Config {
+    let mut config = configure(folder, layout, extensions);
+    (config.z_loss, config.router_z_loss) = (0.01, 0.01);
+    config.optimizer.name = "Muon".into();
+    config.optimizer.param_groups =
+        ["tok_* weight_decay=0 lr_scale=2", "*.1.*wo.weight muon=false"]
+            .map(|group| group.parse().unwrap())
+            .into();
+    config.batch_sizes = vec![(0, 2), (1, 4), (2, 6), (4, 2)];
+    config.mixtures = vec![(0, vec![1.0, 0.0]), (2, vec![1.0, 2.0]), (5, vec![0.0, 1.0])];
     // So tight that it skips ordinary steps.
-    options.spikes = Spikes::new(Some(0.01), 4, 50);
-    options
+    config.spikes = Spikes::new(Some(0.01), 4, 50);
+    config
 }
 
-/// A configuration over two datasets.
-fn mixed(folder: &Path, layout: Layout) -> Config {
+/// The recipe over two datasets.
+fn mixed(folder: &Path, layout: Layout, extensions: &Extensions) -> Config {
     let second = folder.join("second");
     fs::create_dir_all(&second).unwrap();
     dataset(&second, 4000);
     let dataset = format!("1:{},1:{}", folder.display(), second.display()).into();
-    Config { dataset, ..configure(folder, layout) }
+    Config { dataset, ..recipe(folder, layout, extensions) }
 }
 
 /// Each mesh trains, loses a rank, continues on `after` ranks and saves. The smallest one finishes.
@@ -53,28 +53,29 @@ fn traj_1_a_whole_recipe_survives_a_lost_rank_and_a_checkpoint() {
         ((Zero3, [2, 1, 2, 0], 8), 8, Dtype::Float32, cases::deepseek(true)),
     ] {
         eprintln!("{layout:?}");
-        let (folder, options) = (tempfile::tempdir().unwrap(), recipe(extensions));
+        let folder = tempfile::tempdir().unwrap();
         let ([_, context, tensor, _], saved) = (layout.1, folder.path().join("saved"));
-        let team = (context * tensor) as usize;
-        let [smallest, config] = [(Replicated, [1, context, tensor, 0], team), layout].map(|of| {
-            let mut config = mixed(folder.path(), of);
-            (config.training.dtype, config.model.enable_weight_tying) = (dtype, true);
-            config.parallelism.schedule = PipelineSchedule::ZeroBubble;
-            config
-        });
-        let ranks = engines(&config, &options, layout.2);
+        let fewest = (context * tensor) as usize;
+        let [smallest, config] =
+            [(Replicated, [1, context, tensor, 0], fewest), layout].map(|of| {
+                let mut config = mixed(folder.path(), of, &extensions);
+                (config.training.dtype, config.model.enable_weight_tying) = (dtype, true);
+                config.parallelism.schedule = PipelineSchedule::ZeroBubble;
+                config
+            });
+        let ranks = engines(&config, layout.2);
         let mut ranks = generation(&config, layout.2, ranks, |of, comm| train(of, comm, Step(2)));
         ranks.remove(1);
         let (sources, receivers) = seal(&ranks, after);
-        ranks.extend(engines(&config, &options, receivers.len()));
+        ranks.extend(engines(&config, receivers.len()));
         let mut ranks = generation(&config, after, ranks, |engine, comm| {
             engine.sync(comm, &sources, &receivers, deadline()).unwrap();
             train(engine, comm, Step(5));
         });
         save(&mut ranks, &saved);
         let [quiet, resumed] = [false, true].map(|resumes| {
-            mesh(token(1), team, |comm| {
-                let mut engine = engines(&smallest, &options, 1).remove(0);
+            mesh(token(1), fewest, |comm| {
+                let mut engine = engines(&smallest, 1).remove(0);
                 place(&mut engine, comm);
                 if resumes {
                     assert_eq!(engine.load(&saved).unwrap(), Step(5));
@@ -93,10 +94,12 @@ fn traj_1_a_whole_recipe_survives_a_lost_rank_and_a_checkpoint() {
 fn tensor_expert_and_context_parallelism_change_only_the_rounding_of_a_recipe() {
     let folder = tempfile::tempdir().unwrap();
     for extensions in [Extensions::default(), cases::deepseek(false), cases::deepseek(true)] {
-        let mut options = recipe(extensions);
-        (options.mixtures, options.spikes) = Default::default();
-        (options.z_loss, options.router_z_loss) = (0.1, 0.5);
-        let [one, many] = [[1, 1], [2, 2]].map(|of| first_steps(folder.path(), &options, of));
+        let [one, many] = [[1, 1], [2, 2]].map(|degrees| {
+            let mut config = recipe(folder.path(), team(degrees), &extensions);
+            (config.mixtures, config.spikes) = Default::default();
+            (config.z_loss, config.router_z_loss) = (0.1, 0.5);
+            first_steps(&config)
+        });
         let apart = Vec::from_iter(one.iter().zip(&many).map(|(a, b)| (b / a - 1.0).abs()));
         assert!(apart[1] < 1e-5 && apart.iter().all(|x| *x < 2e-3), "{one:?} and {many:?}");
     }
@@ -105,10 +108,11 @@ fn tensor_expert_and_context_parallelism_change_only_the_rounding_of_a_recipe() 
 #[test]
 fn data_1_schedules_change_batch_and_mixture_and_repeat_no_sample() {
     let folder = tempfile::tempdir().unwrap();
-    let config = mixed(folder.path(), (Sharding::Replicated, [1, 1, 1, 0], 1));
+    let config =
+        mixed(folder.path(), (Sharding::Replicated, [1, 1, 1, 0], 1), &Extensions::default());
     let ledger = folder.path().join("ledger.jsonl");
     let tokens = mesh(token(1), 1, |comm| {
-        let mut engine = Engine::with_options(config.clone(), recipe(Default::default())).unwrap();
+        let mut engine = Engine::new(config.clone()).unwrap();
         engine.keep_ledger(&ledger).unwrap();
         place(&mut engine, comm);
         engine.initialize();

@@ -3,7 +3,7 @@
 use std::{path::Path, sync::Mutex};
 
 use engine::{
-    Config, Engine, Options,
+    Config, Engine,
     config::{Dtype, Parallel, PipelineSchedule, Sharding},
     unstable::flip_gradient_bits,
 };
@@ -65,12 +65,10 @@ fn generation_with(
     run: impl Fn(&mut Engine, &mut Loopback) + Sync,
 ) -> Vec<Engine> {
     let engines: Vec<_> = engines.into_iter().map(|engine| Mutex::new(Some(engine))).collect();
-    let mut options = Options::default();
-    (options.sdc_check_interval, options.detect_stragglers) = (2, true);
+    let config = Config { sdc_check_interval: 2, detect_stragglers: true, ..config.clone() };
     mesh(token(1), ranks, |comm| {
         let old = engines.get(comm.rank()).and_then(|engine| engine.lock().unwrap().take());
-        let mut engine =
-            old.unwrap_or_else(|| Engine::with_options(config.clone(), options.clone()).unwrap());
+        let mut engine = old.unwrap_or_else(|| Engine::new(config.clone()).unwrap());
         place(&mut engine, comm);
         let host =
             Host { node: node(comm.rank()), domain: None, machine: String::new(), capacity: 99 };

@@ -1,7 +1,7 @@
 //! FSDP runs several micro-batches through each gathered unit, and adds within nodes first.
 
 use engine::{
-    Config, Digests, Engine, Options,
+    Config, Digests, Engine,
     config::{Dtype, Parallel, Recompute, Reduction, Reshard, Sharding},
 };
 use job_types::NodeId;
@@ -64,10 +64,8 @@ fn train(
     [ranks, on_node]: [usize; 2],
     most: u32,
 ) -> Stepped {
-    let mut options = Options::default();
-    options.reduction = reduction;
     let mut all = mesh(token(1), ranks, |comm| {
-        let mut engine = Engine::with_options(config.clone(), options.clone()).unwrap();
+        let mut engine = Engine::new(Config { reduction, ..config.clone() }).unwrap();
         place(&mut engine, comm);
         arrange(&mut engine, comm, on_node, most);
         engine.initialize();

@@ -2,7 +2,7 @@
 //! the evaluation of the layout.
 
 use engine::{
-    Config, Digests, Engine, Options,
+    Config, Digests, Engine,
     config::{Dtype, Parallel, Reduction, Reshard, Sharding},
 };
 use job_types::NodeId;
@@ -63,8 +63,7 @@ impl Job {
         let training = &mut config.training;
         (training.seq_len, training.local_batch_size) = (8, 1);
         (training.global_batch_size, training.dtype) = (self.micro_batches, self.dtype);
-        let mut options = Options::default();
-        (options.bfloat16_sums, options.reduction) = (self.bfloat16_sums, self.reduction);
+        (config.bfloat16_sums, config.reduction) = (self.bfloat16_sums, self.reduction);
 
         let node = |(number, ranks): (usize, &u32)| {
             let (machine, host_bytes) = (format!("n{number}"), 1 << 40);
@@ -86,7 +85,7 @@ impl Job {
             ..cost(&config)
         };
         let mut all = mesh(token(1), node_of.len(), |comm| {
-            let mut engine = Engine::with_options(config.clone(), options.clone()).unwrap();
+            let mut engine = Engine::new(config.clone()).unwrap();
             place(&mut engine, comm);
             let host = nodes[node_of[comm.rank()]].host(0);
             engine.locate(comm, &host, deadline()).unwrap();

@@ -8,8 +8,8 @@ use std::{
 };
 
 use engine::{
-    Config, Device, Engine, StepReport,
-    config::{Decay, Dtype, LrScheduler, Optimizer, Parallelism, Recompute, Sharding, Training},
+    Config, Engine, StepReport,
+    config::{Decay, Dtype, LrScheduler, Optimizer, Recompute, Training},
     model::Shape,
 };
 use job_types::{
@@ -79,10 +79,8 @@ pub(crate) fn config(dataset: &Path) -> Config {
             activation_checkpoint: Recompute::Never,
             documents: None,
         },
-        sharding: Sharding::Replicated,
-        parallelism: Parallelism::default(),
-        device: Device::Host,
         dataset: dataset.to_owned(),
+        ..Config::default()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use engine::{
     Config, Digests,
-    config::{Dtype, Optimizer, OptimizerName, Sharding},
+    config::{Dtype, Optimizer, Sharding},
 };
 use job_types::Step;
 
@@ -105,11 +105,11 @@ fn descent_without_adaptation_learns_too() {
     dataset(folder.path(), 20_000);
     let mut config = config(folder.path());
     config.optimizer = Optimizer {
-        name: OptimizerName::Sgd,
+        name: "SGD".into(),
         lr: 0.5,
         momentum: 0.9,
         weight_decay: 0.0,
-        ..config.optimizer
+        ..Optimizer::default()
     };
     let expected = quiet_for(&config, 1, 8);
     assert!(expected.2[7] < expected.2[0] - 0.5, "{:?}", expected.2);

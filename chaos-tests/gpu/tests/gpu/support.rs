@@ -61,6 +61,7 @@ pub(crate) fn config() -> Config {
         parallelism: Parallelism { reshard_after_forward: Reshard::Always, ..Default::default() },
         device: Device::Gpu(0),
         dataset: dataset().to_owned(),
+        ..Config::default()
     }
 }
 

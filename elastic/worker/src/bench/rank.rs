@@ -24,7 +24,7 @@ use transport::collective::{AbortHandle, Communicator, Listener, MeshSpec, Solo}
 use uuid::Uuid;
 
 use super::group::Seen;
-use crate::settings::{engine_config, options};
+use crate::settings::engine_config;
 
 /// Arguments of a rank.
 #[derive(Clone, Debug, Args)]
@@ -65,9 +65,8 @@ pub(super) fn run(arguments: &Arguments) -> Result<()> {
     let token = Token { job: JobId(Uuid::nil()), era: Era(0), generation: Generation(1) };
     let mut comm = connect(token, rank)?;
     // libtorch is awake after this, and has what it needs without any state.
-    engine::arithmetic_digest(Device::Host)?;
-    let mut engine =
-        Engine::with_options(engine_config(&config, micro_batches)?, options(&config, None)?)?;
+    engine::canary_digest(Device::Host, engine::config::Dtype::Float32)?;
+    let mut engine = Engine::new(engine_config(&config, micro_batches, None)?)?;
     let shares = Shares::even(micro_batches, mesh.degree());
     let watch = watch.then(Watch::start);
     engine.enter(token, rank, mesh.width(), &shares)?;

@@ -14,7 +14,7 @@ use tch::Tensor;
 
 use super::Update;
 use crate::{
-    Options, config,
+    config,
     device::{Flat, threads},
     layout::{Layout, Param},
     model::Error,
@@ -55,7 +55,7 @@ pub(crate) trait MatrixRule {
 
 /// The inputs for choosing one parameter's optimizer.
 struct Settings<'a> {
-    options: &'a Options,
+    config: &'a config::Optimizer,
     param: &'a Param,
     group: Option<&'a ParamGroup>,
     hyperparameters: Hyperparameters,
@@ -81,15 +81,10 @@ pub(crate) struct Chosen {
 }
 
 impl Optimizers {
-    pub(crate) fn new(
-        config: &config::Optimizer,
-        options: &Options,
-        layout: &Layout,
-    ) -> Result<Self, config::Error> {
+    pub(crate) fn new(config: &config::Optimizer, layout: &Layout) -> Result<Self, config::Error> {
         let invalid = |key, value, rule| config::Error::Invalid { key, value, rule };
-        let name = options.optimizer.clone().unwrap_or_else(|| format!("{:?}", config.name));
         type Choose<'a> = &'a dyn Fn(&mut Settings) -> Box<dyn Optimizer>;
-        let (state, choose): (_, Choose) = match table::find(&name) {
+        let (state, choose): (_, Choose) = match table::find(&config.name) {
             Some(row @ &table::Row { build: Some(build), .. }) => (
                 // SGD's checkpoints and digests have a second moment of zeros.
                 if row.name == "SGD" { MOMENTS } else { row.state },
@@ -98,10 +93,11 @@ impl Optimizers {
             // A matrix's momentum is its first moment, and its second stays zero.
             Some(row) if row.name == "Muon" => (MOMENTS, &muon::choose),
             _ => {
-                return Err(invalid("optimizer.name", name, "there is no such optimizer".into()));
+                let rule = "there is no such optimizer".into();
+                return Err(invalid("optimizer.name", config.name.clone(), rule));
             }
         };
-        let (params, groups) = (layout.lane(0), &options.param_groups);
+        let (params, groups) = (layout.lane(0), &config.param_groups);
         let names: Vec<_> = params.iter().map(Param::key).collect();
         let groups = ParamGroup::assign(groups, &names).map_err(|why| {
             let patterns = Vec::from_iter(groups.iter().map(|group| &group.pattern));
@@ -113,7 +109,7 @@ impl Optimizers {
             let config::Optimizer { lr, beta1, beta2, eps, momentum, .. } = *config;
             let hyperparameters =
                 Hyperparameters { betas: (beta1, beta2), eps, weight_decay, momentum };
-            let mut settings = Settings { options, param, group, hyperparameters, lr };
+            let mut settings = Settings { config, param, group, hyperparameters, lr };
             let optimizer = choose(&mut settings);
             Chosen { optimizer, lr: settings.lr * group.map_or(1.0, |group| group.lr_scale) }
         };

@@ -29,7 +29,7 @@ struct Muon {
 
 pub(super) fn choose(settings: &mut Settings) -> Box<dyn Optimizer> {
     let Settings { param, group, hyperparameters, .. } = *settings;
-    let options = settings.options.muon;
+    let options = settings.config.muon;
     // The biases of stacked experts have two dimensions too.
     let is_layer_weight = param.key().starts_with("layers.") && !param.key().ends_with("bias");
     match param.declared_shape()[..] {

@@ -80,15 +80,15 @@ impl Engine {
             return Ok(());
         }
         let device = self.config.device.torch();
-        let all = all_gather(comm, &(limit, spare, self.options.cpu_offload), deadline)?;
+        let all = all_gather(comm, &(limit, spare, self.config.cpu_offload), deadline)?;
         let most = all.iter().fold((limit, spare), |a, b| (a.0.min(b.0), a.1.min(b.1)));
         let gpu = device.is_cuda().then_some(GpuOptions {
             cpu_offload: all.iter().all(|(.., offloads)| *offloads),
-            fast_reduction: self.options.reduction == Reduction::Fast,
+            fast_reduction: self.config.reduction == Reduction::Fast,
         });
         let run = Estimator {
             micro_batches: self.config.micro_batches(),
-            bfloat16_sums: self.options.bfloat16_sums,
+            bfloat16_sums: self.config.bfloat16_sums,
             ..run
         };
         parallel.set_limit(RoundLimit { run, gpu, most });
@@ -123,6 +123,6 @@ pub fn all_reduce_in_one_hop(
     comm: &mut dyn Communicator,
     deadline: Instant,
 ) -> Result<(), Error> {
-    let backend = (engine.config().device, engine.options.reduction);
+    let backend = (engine.config().device, engine.config.reduction);
     engine.parallel.as_mut().ok_or(Error::NotEntered)?.flatten_replicas(comm, backend, deadline)
 }

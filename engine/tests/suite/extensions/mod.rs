@@ -5,7 +5,7 @@ pub(crate) mod cases;
 use std::path::Path;
 
 use engine::{
-    Config, Engine, Options,
+    Config, Engine,
     config::{Dtype, PipelineSchedule, Recompute, Reshard, Sharding},
     model::Boundary,
 };
@@ -19,8 +19,12 @@ use crate::{
     support::{deadline, place, step, token},
 };
 
-pub(crate) fn configure(folder: &Path, layout: Layout) -> Config {
+/// A change of a configuration.
+type Change = fn(&mut Config);
+
+pub(crate) fn configure(folder: &Path, layout: Layout, extensions: &Extensions) -> Config {
     let mut config = resilience::configure(folder, layout);
+    (config.extensions, config.sdc_check_interval) = (extensions.clone(), 2);
     (config.model.n_heads, config.model.n_kv_heads, config.model.head_dim) = (4, 4, Some(8));
     (
         config.training.seq_len,
@@ -31,14 +35,8 @@ pub(crate) fn configure(folder: &Path, layout: Layout) -> Config {
     config
 }
 
-fn options(extensions: &Extensions) -> Options {
-    let mut options = Options::default();
-    (options.extensions, options.sdc_check_interval) = (extensions.clone(), 2);
-    options
-}
-
-pub(crate) fn engines(config: &Config, options: &Options, count: usize) -> Vec<Engine> {
-    (0..count).map(|_| Engine::with_options(config.clone(), options.clone()).unwrap()).collect()
+pub(crate) fn engines(config: &Config, count: usize) -> Vec<Engine> {
+    (0..count).map(|_| Engine::new(config.clone()).unwrap()).collect()
 }
 
 pub(crate) fn save(engines: &mut [Engine], folder: &Path) {
@@ -54,35 +52,37 @@ fn check_trajectory(extensions: &Extensions) {
         ((Sharding::Zero1, [2, 1, 1, 0], 4), 4, Dtype::Float32, Recompute::Never),
         ((Sharding::Zero3, [2, 1, 2, 0], 4), 8, Dtype::Float32, Recompute::Every(1)),
     ];
-    check_meshes(&options(extensions), &meshes, |_| ());
+    check_meshes(extensions, &meshes, |_| ());
 }
 
 /// Each mesh trains, loses a rank, continues on so many and saves. The smallest one finishes.
 fn check_meshes(
-    options: &Options,
+    extensions: &Extensions,
     meshes: &[(Layout, usize, Dtype, Recompute)],
-    change: fn(&mut Config),
+    change: Change,
 ) {
-    let extensions = &options.extensions;
     for &(layout, after, dtype, recompute) in meshes {
         eprintln!("{layout:?}, {extensions:?}");
         let (folder, [_, context, tensor, _]) = (tempfile::tempdir().unwrap(), layout.1);
-        let team = (context * tensor) as usize;
-        let mut smallest =
-            configure(folder.path(), (Sharding::Replicated, [1, context, tensor, 0], team));
-        let mut config = configure(folder.path(), layout);
+        let fewest = (context * tensor) as usize;
+        let mut smallest = configure(
+            folder.path(),
+            (Sharding::Replicated, [1, context, tensor, 0], fewest),
+            extensions,
+        );
+        let mut config = configure(folder.path(), layout, extensions);
         [&mut smallest, &mut config].into_iter().for_each(change);
         (smallest.training.dtype, config.training.dtype) = (dtype, dtype);
         config.training.activation_checkpoint = recompute;
         config.parallelism.schedule = PipelineSchedule::ZeroBubble;
 
         let mut ranks =
-            generation(&config, layout.2, engines(&config, options, layout.2), |engine, comm| {
+            generation(&config, layout.2, engines(&config, layout.2), |engine, comm| {
                 train(engine, comm, Step(2))
             });
         let loss = engine::unstable::last_loss(&ranks.remove(1)).unwrap();
         let (sources, receivers) = seal(&ranks, after);
-        ranks.extend(engines(&config, options, receivers.len()));
+        ranks.extend(engines(&config, receivers.len()));
         let mut ranks = generation(&config, after, ranks, |engine, comm| {
             engine.sync(comm, &sources, &receivers, deadline()).unwrap();
             assert_eq!(engine::unstable::last_loss(engine), Some(loss));
@@ -91,8 +91,8 @@ fn check_meshes(
         let saved = folder.path().join("saved");
         save(&mut ranks, &saved);
         let [quiet, resumed] = [false, true].map(|resumes| {
-            mesh(token(1), team, |comm| {
-                let mut engine = engines(&smallest, options, 1).remove(0);
+            mesh(token(1), fewest, |comm| {
+                let mut engine = engines(&smallest, 1).remove(0);
                 place(&mut engine, comm);
                 if resumes {
                     assert_eq!(engine.load(&saved).unwrap(), Step(3));
@@ -105,23 +105,19 @@ fn check_meshes(
     }
 }
 
+/// FSDP with these degrees of context and tensor parallelism.
+pub(crate) fn team([context, tensor]: [u32; 2]) -> Layout {
+    (Sharding::Zero3, [1, context, tensor, 0], (context * tensor) as usize)
+}
+
 /// The losses and gradient norms of the first steps.
-pub(crate) fn first_steps(
-    folder: &Path,
-    options: &Options,
-    [context, tensor]: [u32; 2],
-) -> Vec<f64> {
-    let ranks = (context * tensor) as usize;
-    first_steps_of(&configure(folder, (Sharding::Zero3, [1, context, tensor, 0], ranks)), options)
+pub(crate) fn first_steps(config: &Config) -> Vec<f64> {
+    steps_of(config, 3)
 }
 
-fn first_steps_of(config: &Config, options: &Options) -> Vec<f64> {
-    steps_of(config, options, 3)
-}
-
-fn steps_of(config: &Config, options: &Options, steps: usize) -> Vec<f64> {
+fn steps_of(config: &Config, steps: usize) -> Vec<f64> {
     let mut all = mesh(token(1), config.parallelism.mesh.team() as usize, |comm| {
-        let mut engine = engines(config, options, 1).remove(0);
+        let mut engine = engines(config, 1).remove(0);
         place(&mut engine, comm);
         engine.initialize();
         (0..steps)
@@ -138,7 +134,7 @@ fn traj_1_lora() {
     // Each CP rank has its own dropout masks, and draws the same ones when it recomputes.
     let mesh = ((Sharding::Zero3, [1, 2, 1, 0], 4), 2, Dtype::Float32, Recompute::Every(1));
     let plain = cases::lora(Extensions::default(), BaseFormat::Plain);
-    check_meshes(&options(&plain), &[mesh], |_| ());
+    check_meshes(&plain, &[mesh], |_| ());
 }
 
 #[test]
@@ -177,50 +173,58 @@ fn tie_odd_vocabulary(config: &mut Config) {
 }
 
 /// Plain, with Muon, with adapters, and with trained token rows.
-fn expert_parallel_pairs() -> [Options; 4] {
-    let mut muon = options(&in_pairs(cases::llama4()));
-    muon.optimizer = Some("Muon".into());
+fn expert_parallel_pairs() -> [(Extensions, Change); 4] {
+    let tie: Change = tie_odd_vocabulary;
+    let muon: Change = |config| {
+        tie_odd_vocabulary(config);
+        config.optimizer.name = "Muon".into();
+    };
     let mut lora = cases::lora(in_pairs(cases::gpt_oss()), BaseFormat::Plain);
     let mut rows = lora.clone();
     lora.lora.as_mut().unwrap().target_modules.splice(2.., ["output".into()]);
     rows.lora.as_mut().unwrap().target_modules.truncate(2);
     rows.lora.as_mut().unwrap().tokens = vec![0, 128, 129, 256];
-    [options(&in_pairs(cases::deepseek(true))), muon, options(&lora), options(&rows)]
+    [
+        (in_pairs(cases::deepseek(true)), tie),
+        (in_pairs(cases::llama4()), muon),
+        (lora, tie),
+        (rows, tie),
+    ]
 }
 
 #[test]
 fn traj_1_expert_parallelism_over_tensor_parallel_groups() {
-    let [_, _, lora, _] = expert_parallel_pairs();
+    let [_, _, (lora, change), _] = expert_parallel_pairs();
     let mesh = ((Sharding::Zero3, [1, 1, 4, 0], 8), 8, Dtype::Float32, Recompute::Every(1));
-    check_meshes(&lora, &[mesh], tie_odd_vocabulary);
+    check_meshes(&lora, &[mesh], change);
 }
 
 #[test]
 #[ignore = "campaign: meshes of up to 16 ranks"]
 fn campaign_traj_1_expert_parallelism_over_more_tensor_parallel_groups() {
     let [plain, muon, ..] = expert_parallel_pairs();
-    for (options, mesh) in [
+    for ((extensions, change), mesh) in [
         (&plain, ((Sharding::Zero3, [1, 1, 4, 0], 12), 8, Dtype::Bfloat16, Recompute::Cheap)),
         (&plain, ((Sharding::Zero1, [2, 1, 4, 0], 8), 16, Dtype::Float32, Recompute::Never)),
         (&muon, ((Sharding::Zero3, [1, 2, 4, 0], 8), 16, Dtype::Float32, Recompute::Never)),
     ] {
-        check_meshes(options, &[mesh], tie_odd_vocabulary);
+        check_meshes(extensions, &[mesh], *change);
     }
 }
 
 #[test]
 fn expert_parallelism_over_tensor_parallel_groups_changes_only_the_rounding() {
     let folder = tempfile::tempdir().unwrap();
-    for (mut options, tolerance) in
+    for ((mut extensions, change), tolerance) in
         expert_parallel_pairs().into_iter().zip([1e-4, 1e-3, 1e-4, 1e-4])
     {
-        options.extensions.lora.iter_mut().for_each(|lora| lora.dropout = 0.0);
+        extensions.lora.iter_mut().for_each(|lora| lora.dropout = 0.0);
         let [one, many] = [1, 4].map(|ranks| {
-            let mut config = configure(folder.path(), (Sharding::Zero3, [1, 1, ranks, 0], 0));
-            tie_odd_vocabulary(&mut config);
-            first_steps_of(&config, &options)
+            let mut config = configure(folder.path(), team([1, ranks]), &extensions);
+            change(&mut config);
+            first_steps(&config)
         });
-        assert!(is_close(&one, &many, tolerance), "{one:?} and {many:?} with {options:?}");
+        assert!(is_close(&one, &many, tolerance), "{one:?} and {many:?} with {extensions:?}");
     }
 }
 
@@ -233,10 +237,11 @@ fn dense_shards_divide_the_state_and_change_no_bit() {
     for (extensions, context) in [(cases::deepseek(true), 1), (float8, 2)] {
         let run = |sharding, shards, pipelines| {
             let ranks = 2 * context as usize * pipelines;
-            let mut config = configure(folder.path(), (sharding, [1, context, 2, shards], ranks));
+            let mut config =
+                configure(folder.path(), (sharding, [1, context, 2, shards], ranks), &extensions);
             (config.model.enable_weight_tying, config.training.dtype) = (true, Dtype::Bfloat16);
             let all = mesh(token(1), ranks, |comm| {
-                let mut engine = engines(&config, &options(&extensions), 1).remove(0);
+                let mut engine = engines(&config, 1).remove(0);
                 place(&mut engine, comm);
                 engine.initialize();
                 let norms = [(); 2].map(|()| step(&mut engine, comm).grad_norm);
@@ -274,7 +279,7 @@ fn tensor_expert_and_context_parallelism_change_only_the_rounding() {
         (cases::float8(Float8Recipe::Rowwise, true), 1, 1e-3),
     ] {
         let [one, many] = [[1, 1], [context, 2]]
-            .map(|degrees| first_steps(folder.path(), &options(&extensions), degrees));
+            .map(|degrees| first_steps(&configure(folder.path(), team(degrees), &extensions)));
         assert!(is_close(&one, &many, tolerance), "{one:?} and {many:?} with {extensions:?}");
     }
 }
@@ -297,13 +302,13 @@ fn local_attention_is_the_same_under_context_parallelism() {
         let mut extensions = Extensions::default();
         extensions.attention.local = Some((local, [0, 1].into()));
         let run = |context, rotates| {
-            let mut config = configure(folder.path(), (Sharding::Zero3, [1, context, 1, 0], 0));
+            let mut config = configure(folder.path(), team([context, 1]), &extensions);
             (config.training.seq_len, config.training.documents) = (seq_len, documents);
             let (batch, steps) = if seq_len > 1000 { (1, 1) } else { (2, 3) };
             (config.training.local_batch_size, config.training.global_batch_size) = (batch, batch);
             config.model.n_kv_heads = 2;
             config.parallelism.rotates_context = rotates;
-            steps_of(&config, &options(&extensions), steps)
+            steps_of(&config, steps)
         };
         let (one, many) = (run(1, false), run(context, false));
         assert!(is_close(&one, &many, 1e-5), "{one:?} and {many:?} with {local:?}");
@@ -314,17 +319,14 @@ fn local_attention_is_the_same_under_context_parallelism() {
 #[test]
 fn lora_starts_from_the_base_model_and_saves_only_adapters() {
     let folder = tempfile::tempdir().unwrap();
-    let config = configure(folder.path(), (Sharding::Zero3, [1, 1, 1, 0], 2));
+    let full = configure(folder.path(), team([1, 1]), &Extensions::default());
     let [base, saved] = ["base", "saved"].map(|name| folder.path().join(name));
-    checkpoint::save(&config, 3, 0, &base);
-    let mut options = options(&cases::lora(Extensions::default(), BaseFormat::Plain));
-    options.base_weights = Some(base);
-    let [full, adapted] =
-        [&Options::default(), &options].map(|options| first_steps(folder.path(), options, [1, 1]));
-    assert_eq!(full[0], adapted[0]);
-    let mut ranks = generation(&config, 2, engines(&config, &options, 2), |engine, comm| {
-        train(engine, comm, Step(1))
-    });
+    checkpoint::save(&full, 3, 0, &base);
+    let extensions = cases::lora(Extensions::default(), BaseFormat::Plain);
+    let config = Config { extensions, base_weights: Some(base), ..full.clone() };
+    assert_eq!(first_steps(&full)[0], first_steps(&config)[0]);
+    let mut ranks =
+        generation(&config, 2, engines(&config, 2), |engine, comm| train(engine, comm, Step(1)));
     save(&mut ranks, &saved);
     let saved = dcp::Checkpoint::open(&saved).unwrap();
     assert_eq!(saved.tensor("layers.1.attention.wq.lora_A.weight").unwrap().shape, [4, 32]);

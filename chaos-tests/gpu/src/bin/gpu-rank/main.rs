@@ -20,10 +20,7 @@ use dcp::staging::Buffers;
 use engine::{Config, Device, Engine, PendingSnapshot};
 use gpu_tests::protocol::{Options, Reply, Request, mesh};
 use job::{
-    Era, Generation, JobId, NodeId, Token,
-    estimate::Estimator,
-    model::{Extensions, Footprint},
-    peers::Host,
+    Era, Generation, JobId, NodeId, Token, estimate::Estimator, model::Footprint, peers::Host,
     shares::Shares,
 };
 use serde_json::{Value, json};
@@ -110,9 +107,7 @@ impl Rank {
         let engine = self.engine.as_mut().ok_or("no engine was created");
         let comm = self.comm.as_deref_mut().ok_or("no generation was joined");
         match request {
-            Request::Create(config, options, extensions) => {
-                self.create(*config, options, *extensions)?
-            }
+            Request::Create(config, options) => self.create(*config, options)?,
             Request::AsyncTensorParallel(enabled) => self.async_tensor_parallel = enabled,
             Request::Join(generation, addresses) => self.join(listener, generation, addresses)?,
             Request::CheckKernels => {
@@ -154,27 +149,22 @@ impl Rank {
         Ok(Value::Null)
     }
 
-    fn create(
-        &mut self,
-        mut config: Config,
-        wanted: Options,
-        extensions: Extensions,
-    ) -> Result<()> {
+    fn create(&mut self, mut config: Config, wanted: Options) -> Result<()> {
         self.destroy();
         if let Device::Gpu(gpu) = &mut config.device {
             *gpu = self.index;
         }
         self.reduction = if wanted.fast { Reduction::Fast } else { Reduction::Ordered };
-        let mut options = engine::Options::default();
-        options.extensions = extensions;
-        options.reduction = self.reduction;
-        options.async_tensor_parallel = self.async_tensor_parallel;
-        options.cpu_offload = wanted.cpu_offload;
-        options.pinned_staging = wanted.pinned_staging;
-        options.optimizer = wanted.muon.then(|| "Muon".into());
-        options.z_loss = wanted.z_loss;
-        options.bfloat16_sums = wanted.bfloat16_sums;
-        self.engine = Some(Engine::with_options(config, options)?);
+        config.reduction = self.reduction;
+        config.async_tensor_parallel = self.async_tensor_parallel;
+        config.cpu_offload = wanted.cpu_offload;
+        config.pinned_staging = wanted.pinned_staging;
+        if wanted.muon {
+            config.optimizer.name = "Muon".into();
+        }
+        config.z_loss = wanted.z_loss;
+        config.bfloat16_sums = wanted.bfloat16_sums;
+        self.engine = Some(Engine::new(config)?);
         Ok(())
     }
 

@@ -4,7 +4,7 @@ use std::iter::repeat;
 
 use engine::{
     Config, Device,
-    config::{Dtype, OptimizerName, Sharding},
+    config::{Dtype, Sharding},
     model::Boundary,
 };
 use gpu_tests::{
@@ -42,7 +42,7 @@ fn check(
     dtypes: &mut Dtypes,
 ) {
     // Adam and clipping would hide a gradient that is off by a factor.
-    (base.optimizer.name, base.optimizer.lr) = (OptimizerName::Sgd, 0.1);
+    (base.optimizer.name, base.optimizer.lr) = ("SGD".into(), 0.1);
     (base.training.steps, base.training.max_norm) = (3, 1e6);
     (base.training.dtype, base.training.local_batch_size) = (Dtype::Float32, 2);
     let cpu = ranks.train(&Config { device: Device::Host, ..base.clone() }, DEFAULTS, 1).losses;

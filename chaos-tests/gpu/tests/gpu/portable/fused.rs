@@ -1,6 +1,6 @@
 //! The fused kernels, alone and in training.
 
-use engine::{Config, Device, config::OptimizerName};
+use engine::{Config, Device};
 use gpu_tests::{
     Ranks,
     protocol::{Options, Request},
@@ -21,7 +21,7 @@ fn one_gpu_has_the_results_of_libtorch_in_each_fused_kernel() {
 fn one_gpu_has_the_float8_gradients_of_a_cpu() {
     let (mut ranks, mut config) = (Ranks::spawn(1), config());
     // Adam and clipping would hide a gradient that is off by a factor.
-    (config.optimizer.name, config.optimizer.lr) = (OptimizerName::Sgd, 0.1);
+    (config.optimizer.name, config.optimizer.lr) = ("SGD".into(), 0.1);
     (config.training.steps, config.training.max_norm) = (3, 1e6);
     (config.training.local_batch_size, config.model.n_kv_heads) = (2, 4);
     for recipe in [Float8Recipe::Tensorwise, Float8Recipe::Rowwise, Float8Recipe::RowwiseWithGwHp] {
@@ -42,7 +42,7 @@ fn one_gpu_has_the_float8_gradients_of_a_cpu() {
 #[test]
 fn one_gpu_has_the_z_loss_and_the_muon_updates_of_a_cpu() {
     let (mut ranks, mut config) = (Ranks::spawn(1), config());
-    (config.optimizer.name, config.optimizer.lr) = (OptimizerName::Sgd, 0.02);
+    (config.optimizer.name, config.optimizer.lr) = ("SGD".into(), 0.02);
     (config.training.steps, config.training.max_norm) = (3, 1e6);
     let on_cpu = Config { device: Device::Host, ..config.clone() };
     let plain = ranks.train(&on_cpu, DEFAULTS, 1).losses[2];

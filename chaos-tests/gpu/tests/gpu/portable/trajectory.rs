@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use engine::config::{
-    Dtype, OptimizerName,
+    Dtype,
     PipelineSchedule::{GPipe, Interleaved, OneForwardOneBackward, ZeroBubble},
     Recompute,
     Sharding::{Replicated, Zero1, Zero2, Zero3},
@@ -143,10 +143,9 @@ fn campaign_traj_1_holds_in_float32_and_float16() {
 #[ignore = "campaign: `make test-gpu` runs it too"]
 fn campaign_gpus_traj_1_cpu_offload_and_growing_keep_the_digest() {
     let mut ranks = Ranks::spawn(2);
-    let optimizers = [OptimizerName::AdamW, OptimizerName::Adam, OptimizerName::Sgd];
-    for (name, sharding) in optimizers.into_iter().zip([Zero3, Zero1, Replicated]) {
+    for (name, sharding) in [("AdamW", Zero3), ("Adam", Zero1), ("SGD", Replicated)] {
         let mut config = config();
-        (config.optimizer.name, config.sharding) = (name, sharding);
+        (config.optimizer.name, config.sharding) = (name.into(), sharding);
         config.model.enable_weight_tying = true;
         let expected = ranks.train(&config, DEFAULTS, 1).digests;
         for cpu_offload in [false, true] {

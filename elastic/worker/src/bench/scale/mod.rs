@@ -31,7 +31,7 @@ use job::{
 use serde::Serialize;
 
 use super::{Failure, keys, write_json};
-use crate::settings::{engine_config, options};
+use crate::settings::engine_config;
 
 type Phase = (&'static str, fn(&Scale) -> Result<Cost>);
 
@@ -177,8 +177,8 @@ impl Scale {
 
     /// An engine of the job, which has the layout but no tensors.
     fn engine(&self) -> Result<Engine> {
-        let config = engine_config(&self.config, self.config.cost(self.mesh)?.micro_batches)?;
-        Ok(Engine::with_options(config, options(&self.config, None)?)?)
+        let micro_batches = self.config.cost(self.mesh)?.micro_batches;
+        Ok(Engine::new(engine_config(&self.config, micro_batches, None)?)?)
     }
 }
 
