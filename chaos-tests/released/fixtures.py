@@ -47,6 +47,8 @@ CHANGED = (
     r"alias finetune.*: (lr_scheduler\.warmup_steps = 100|sft\.fit_seq_len = true)"
     r"|python read_examples default max_length = 2048"
     r"|elastic data prepare --validation-fraction defaults to 0\.05"
+    # `shm-copy` is a hidden alias of `shm`.
+    r"|elastic bench collectives --backends( defaults to shm,shm-copy,tcp,nccl,gloo|=shm-copy)"
     # `--print-config` no longer lists these keys. aliases.txt checks that they are still accepted.
     r"|key (job\.revision|training\.dataset_reader)( defaults to unset)?"
 )

@@ -28,7 +28,6 @@ PTX_BYTES: dict[str, Callable[[list[int]], float]] = {
     "cross_entropy_backward_bf16": lambda words: 4 * words[3] * words[4],
     "dequantize_nf4_bf16": lambda words: NF4_BYTES * words[3],
     "elastic_add": lambda words: 12 * words[3],
-    "elastic_widen": lambda words: 6 * words[2],
     "logsumexp_bf16": lambda words: 2 * words[3] * words[4],
     "rope_bf16": lambda words: 4 * words[2],
     "sum_tree_bf16": lambda words: words[2] * (2 * words[4] + 4 + 4 * words[5]),

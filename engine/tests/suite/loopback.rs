@@ -19,7 +19,7 @@ use job_types::Token;
 use layouts::shares::Shares;
 use tch::{Kind, Tensor};
 use transport::collective::{
-    Buffer, Communicator, Counter, Dtype, Error, Job, Partition, Reduce, View, ViewMut,
+    Communicator, Dtype, Error, Job, Partition, Reduce, View, ViewMut,
 };
 
 /// One rank of a mesh in memory.
@@ -338,20 +338,6 @@ impl Communicator for Loopback {
         self.tree_sum(shares, pieces, out.typed()?, deadline)
     }
 
-    fn reduce_scatter_wave(
-        &mut self,
-        leaf: Option<View>,
-        splits: &[Range<usize>],
-        sum: &mut Counter,
-        deadline: Instant,
-    ) -> Result<(), Error> {
-        let own = leaf.map_or(Ok(&[][..]), View::host)?.to_vec();
-        for leaf in self.meet(own, deadline)?.iter().filter(|leaf| !leaf.is_empty()) {
-            sum.push(&floats(leaf)[splits[self.rank].clone()])?;
-        }
-        Ok(())
-    }
-
     fn broadcast(&mut self, root: usize, buffer: ViewMut, deadline: Instant) -> Result<(), Error> {
         let buffer = buffer.host()?;
         let own = if self.rank == root { buffer.to_vec() } else { Vec::new() };
@@ -383,10 +369,6 @@ impl Communicator for Loopback {
                 as Box<dyn Communicator>
         };
         Ok(partitions.iter().map(child).collect())
-    }
-
-    fn allocate(&mut self, dtype: Dtype, elements: usize, _: Instant) -> Result<Buffer, Error> {
-        Ok(Buffer::ordinary(dtype, elements))
     }
 
     fn enqueue(&mut self, job: Job) {

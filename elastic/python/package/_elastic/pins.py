@@ -116,8 +116,6 @@ class Choice:
         self.required: dict[str, SpecifierSet] = defaultdict(SpecifierSet)
         for it in self.file.wanted + self.file.constraints:
             self.required[it.name] &= it.specifier
-            if it.name == "elastic-train" and "engine" in it.extras:
-                self.required["torch"] &= "==2.11.*"
         self.by_url = {it.name for it in self.file.wanted + self.file.constraints if it.url}
         lines = (line.partition("#")[0].strip() for line in (request.earlier or "").splitlines())
         pins = map(Requirement, filter(None, lines))

@@ -116,7 +116,8 @@ impl Gpu {
         match self.device.field_values_for(&[field])?.remove(0)?.value? {
             SampleValue::U32(action) => Ok(action.into()),
             SampleValue::U64(action) => Ok(action),
-            _ => Err(NvmlError::NotSupported),
+            SampleValue::I64(action) => Ok(action.unsigned_abs()),
+            SampleValue::F64(_) => Err(NvmlError::NotSupported),
         }
     }
 

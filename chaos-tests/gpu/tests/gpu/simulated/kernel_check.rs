@@ -99,7 +99,7 @@ fn check(modules: impl IntoIterator<Item = String>) -> Vec<String> {
 #[test]
 fn the_check_names_a_mutant_of_each_kernel() {
     let kernels = mutants();
-    assert_eq!(kernels.len(), 35);
+    assert_eq!(kernels.len(), 34);
     let middle = Vec::from_iter(kernels.iter().map(|mutants| &mutants[mutants.len() / 2]));
     let replies = check(middle.iter().map(|mutant| mutant.text()));
     for (mutant, reply) in middle.iter().zip(replies) {
