@@ -3,19 +3,13 @@
 //! that draws time, disks and links from one seed (a simulated world) runs the
 //! very code that thousands of machines do, the same way twice.
 
-use std::sync::mpsc::Receiver;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::{sync::{mpsc::Receiver, Arc}, time::{Duration, Instant}};
 
-use job::StoreId;
-use job::replicated::StateMachine;
+use parking_lot::{Mutex, MutexGuard};
+use job::{StoreId, replicated::StateMachine};
 use tokio::sync::{mpsc, watch};
 
-use super::disk::LogWriter;
-use super::handle::{AppliedReceiver, Handle, Tickets};
-use super::member::{self, Input, Made, Member, Parts};
-use super::store::{Loaded, Write};
-use super::{Error, Founding, Options, Outbound};
+use super::{disk::LogWriter, handle::{AppliedReceiver, Handle, Tickets}, member::{self, Input, Made, Member, Parts}, store::{Loaded, Write}, Error, Founding, Options, Outbound};
 
 /// Messages that a turn may leave for others; more are lost, as on a full link.
 const OUTBOX: usize = 4096;
@@ -60,7 +54,7 @@ impl VirtualDisk {
     pub fn among(store: StoreId, founding: Founding, voters: &[u64]) -> Self {
         let disk = Self::new(store);
         disk.found(founding);
-        let mut inner = disk.lock();
+        let mut inner = disk.inner.lock();
         inner.content.snapshot.mut_metadata().mut_conf_state().voters = voters.to_vec();
         drop(inner);
         disk
@@ -75,23 +69,23 @@ impl VirtualDisk {
     /// What the member on it started from; none on an empty disk.
     #[must_use]
     pub fn founding(&self) -> Option<Founding> {
-        self.lock().founding.clone()
+        self.inner.lock().founding.clone()
     }
 
     /// Writes that are not durable yet.
     #[must_use]
     pub fn queued(&self) -> usize {
-        self.lock().queue.len()
+        self.inner.lock().queue.len()
     }
 
     /// A sync failed. The writes stay queued.
     pub fn fail(&self, why: &str) {
-        self.lock().error.send_replace(Some(why.into()));
+        self.inner.lock().error.send_replace(Some(why.into()));
     }
 
     /// Makes the oldest `count` queued writes durable: a sync ended.
     pub fn sync(&self, count: usize) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.error.send_replace(None);
         let count = count.min(inner.queue.len());
         let writes: Vec<(u64, Write)> = inner.queue.drain(..count).collect();
@@ -106,25 +100,22 @@ impl VirtualDisk {
     /// there at all, as in [`super::Store`].
     pub fn crash(&self, kept: usize) {
         self.sync(kept);
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.queue.clear();
         inner.durable = 0;
     }
 
     fn found(&self, founding: Founding) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.content = Loaded::first(&founding);
         inner.founding = Some(founding);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl LogWriter for VirtualDisk {
     fn write(&self, number: u64, write: Write, _: bool) -> Result<(), String> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         match write {
             // Heartbeats store nothing, so there is no sync to wait for.
             Write { installed: None, hard_state: None, compacted: None, ref entries }
@@ -143,11 +134,11 @@ impl LogWriter for VirtualDisk {
     }
 
     fn durable(&self) -> Result<u64, String> {
-        Ok(self.lock().durable)
+        Ok(self.inner.lock().durable)
     }
 
     fn error(&self) -> watch::Receiver<Option<String>> {
-        self.lock().error.subscribe()
+        self.inner.lock().error.subscribe()
     }
 }
 
@@ -170,7 +161,7 @@ impl<S: StateMachine> Stepped<S> {
         }
         let id = disk.id();
         let founding = disk.founding().ok_or_else(|| Error::NotFounded(id.to_string()))?;
-        let loaded = disk.lock().content.clone();
+        let loaded = disk.inner.lock().content.clone();
         let (outbound, outbox) = mpsc::channel(OUTBOX);
         let id = id.raft_id();
         let tickets = Tickets::of(client);

@@ -3,26 +3,16 @@
 //! The `Rank` actor and the device thread share the protocol under a lock, so a step goes from
 //! one operation to the next without a thread switch. Nothing blocks under that lock.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc as blocking},
-    time::Duration,
-};
+use std::{sync::{Arc, mpsc as blocking}, time::Duration};
 
+use parking_lot::{Mutex, MutexGuard};
 use job::{plan::Plan, unstable::FromWorker};
 use job_types::place as log_context;
 use ractor::ActorRef;
 use tokio::sync::mpsc;
 use transport::collective::{AbortHandle, Recorder, State, unstable::PeerWatch};
 
-use super::{
-    Monitor,
-    background::{Connecting, Dialer},
-    protocol::{
-        Operation, Protocol, Sample,
-        io::{Effect, Input},
-    },
-    rank,
-};
+use super::{Monitor, background::{Connecting, Dialer}, protocol::{Operation, Protocol, Sample, io::{Effect, Input}}, rank};
 use crate::clock;
 
 /// Reports that may wait for the agent. Half of the queue is reserved for those that can be
@@ -79,7 +69,7 @@ impl Driver {
     }
 
     pub(super) fn handle(&self, input: Input) {
-        let mut protocol = self.protocol.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut protocol = self.protocol.lock();
         protocol.on_input(input, clock::now()).into_iter().for_each(|effect| self.perform(effect));
     }
 
@@ -87,7 +77,7 @@ impl Driver {
     /// blocked in a CUDA call behind a collective that the peer never starts.
     pub(super) fn check_peers(&self) {
         // Locked first, so that the mesh is that of the protocol's generation.
-        let mut protocol = self.protocol.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut protocol = self.protocol.lock();
         let has_left = self.mesh().peers.as_ref().is_some_and(PeerWatch::has_left);
         if has_left {
             let effects = protocol.on_input(Input::PeerLeft, clock::now());
@@ -194,26 +184,26 @@ impl Driver {
     }
 
     pub(super) fn mesh(&self) -> MutexGuard<'_, Mesh> {
-        self.mesh.lock().unwrap_or_else(PoisonError::into_inner)
+        self.mesh.lock()
     }
 
     pub(super) fn background(&self) -> MutexGuard<'_, Background> {
-        self.background.lock().unwrap_or_else(PoisonError::into_inner)
+        self.background.lock()
     }
 
     /// The generation that must probe its links, because a collective failed for an unknown reason.
     pub(super) fn to_probe(&self) -> MutexGuard<'_, Option<(job::Era, job::Generation)>> {
-        self.to_probe.lock().unwrap_or_else(PoisonError::into_inner)
+        self.to_probe.lock()
     }
 
     /// See [`Protocol::has_run_out`].
     pub(super) fn has_run_out(&self) -> bool {
-        self.protocol.lock().unwrap_or_else(PoisonError::into_inner).has_run_out()
+        self.protocol.lock().has_run_out()
     }
 
     /// The leaving ranks of the newest sealed generation.
     pub(super) fn leavers(&self) -> MutexGuard<'_, Vec<u32>> {
-        self.leavers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.leavers.lock()
     }
 
     pub(super) fn sample(&self) -> Sample {

@@ -1,13 +1,8 @@
 //! How a trainer shows that it is making progress (LIVE-3).
 
-use std::{
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::{Arc, atomic::{AtomicBool, AtomicU64, Ordering}}, time::Duration};
 
+use parking_lot::{Mutex, MutexGuard};
 use job::{pipeline::Action, unstable::FromWorker};
 use ractor::ActorRef;
 use tokio::sync::mpsc;
@@ -63,7 +58,7 @@ impl Monitor {
     #[doc(hidden)]
     pub fn task_progress(&self, task: &str, done: u64, total: u64) {
         self.progress();
-        let (reports, due) = &mut *self.0.console.lock().unwrap_or_else(PoisonError::into_inner);
+        let (reports, due) = &mut *self.0.console.lock();
         let now = clock::now();
         if now >= *due
             && let Some(reports) = reports.upgrade()
@@ -90,7 +85,7 @@ impl Monitor {
     /// The next action of [`Trainer::schedule`](super::Trainer::schedule) begins.
     pub fn begin(&self, action: Action) {
         self.progress();
-        self.stages().active = Some(action.chunk as usize);
+        self.0.stages.lock().active = Some(action.chunk as usize);
         if let Some(stage) = self.active_stage() {
             // A stage that has failed is its supervisor's concern.
             let _ = stage.send_message(stage::Message::Begin(action));
@@ -112,20 +107,17 @@ impl Monitor {
     }
 
     pub(super) fn active_stage(&self) -> Option<ActorRef<stage::Message>> {
-        let stages = self.stages();
+        let stages = self.0.stages.lock();
         stages.actors.get(stages.active?).cloned()
     }
 
     pub(super) fn end_step(&self) {
-        self.stages().active = None;
+        self.0.stages.lock().active = None;
     }
 
     pub(super) fn replace_stages(&self, actors: Vec<ActorRef<stage::Message>>) {
-        let old = std::mem::replace(&mut *self.stages(), Stages { actors, active: None });
+        let old = std::mem::replace(&mut *self.0.stages.lock(), Stages { actors, active: None });
         old.actors.iter().for_each(|stage| stage.stop(None));
     }
 
-    fn stages(&self) -> MutexGuard<'_, Stages> {
-        self.0.stages.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }

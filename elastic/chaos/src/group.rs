@@ -3,7 +3,6 @@
 use std::{
     fs, io,
     process::{Child, Command, ExitStatus},
-    sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -15,6 +14,7 @@ use nix::{
     },
     unistd::Pid,
 };
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{Cluster, Nodes, Target, nodes::node_name, record::newest_line};
 
@@ -82,7 +82,7 @@ impl Group {
     #[must_use]
     pub fn launcher(&self) -> Option<Pid> {
         let Some(Launcher::Standalone(child)) = &self.launcher else { return None };
-        Some(Pid::from_raw(lock(child).id().cast_signed()))
+        Some(Pid::from_raw(child.lock().id().cast_signed()))
     }
 
     /// Polls until `seen` returns something. Fails after `limit`, or if the job ends first.
@@ -187,7 +187,7 @@ impl Group {
         self.cluster.kill_everything_after(|| {
             // Dropping `Nodes` kills them.
             if let Some(Launcher::Standalone(child)) = self.launcher.take() {
-                let mut child = lock(&child);
+                let mut child = child.lock();
                 _ = child.kill();
                 _ = child.wait();
             }
@@ -196,7 +196,7 @@ impl Group {
 
     fn ended(&self) -> Option<ExitStatus> {
         match self.launcher.as_ref()? {
-            Launcher::Standalone(child) => lock(child).try_wait().ok()?,
+            Launcher::Standalone(child) => child.lock().try_wait().ok()?,
             Launcher::Each(nodes) => nodes.ended(),
         }
     }
@@ -227,8 +227,4 @@ impl Drop for Group {
     fn drop(&mut self) {
         self.kill_all();
     }
-}
-
-fn lock(child: &Mutex<Child>) -> MutexGuard<'_, Child> {
-    child.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -7,12 +7,14 @@ use std::{
     os::unix::process::ExitStatusExt,
     process::{Child, Command, ExitStatus},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     thread::JoinHandle,
     time::Duration,
 };
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Where a node is.
 #[derive(Clone, Debug)]
@@ -97,7 +99,7 @@ impl Nodes {
         let supervisor = Arc::clone(&shared);
         let thread = std::thread::spawn(move || {
             while !supervisor.stopped.load(Relaxed) {
-                for (index, node) in supervisor.lock().iter_mut().enumerate() {
+                for (index, node) in supervisor.nodes.lock().iter_mut().enumerate() {
                     node.tend(|| commands(index));
                 }
                 std::thread::sleep(POLL);
@@ -108,28 +110,29 @@ impl Nodes {
 
     /// The worst of all codes, once every node ended for good.
     pub fn ended(&self) -> Option<ExitStatus> {
-        let codes: Option<Vec<i32>> = self.shared.lock().iter().map(|node| node.ended).collect();
+        let codes: Option<Vec<i32>> =
+            self.shared.nodes.lock().iter().map(|node| node.ended).collect();
         // As the kernel encodes it.
         codes?.into_iter().max().map(|code| ExitStatus::from_raw(code << 8))
     }
 
     /// A held node is not started. Its process, if any, runs on.
     pub(crate) fn hold(&self, index: usize, held: bool) {
-        self.shared.lock()[index].held = held;
+        self.shared.nodes.lock()[index].held = held;
     }
 
     pub(crate) fn is_running(&self, index: usize) -> bool {
-        self.shared.lock()[index].child.is_some()
+        self.shared.nodes.lock()[index].child.is_some()
     }
 
     /// The code with which a node ended for good.
     pub(crate) fn exit_code(&self, index: usize) -> Option<i32> {
-        self.shared.lock()[index].ended
+        self.shared.nodes.lock()[index].ended
     }
 
     /// Lets such a node start again.
     pub(crate) fn requeue(&self, index: usize) {
-        self.shared.lock()[index].ended = None;
+        self.shared.nodes.lock()[index].ended = None;
     }
 
     /// Kills all agents, and starts none again.
@@ -138,7 +141,7 @@ impl Nodes {
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
-        for node in self.shared.lock().iter_mut() {
+        for node in self.shared.nodes.lock().iter_mut() {
             if let Some(mut child) = node.child.take() {
                 let _ = child.kill();
                 let _ = child.wait();
@@ -150,12 +153,6 @@ impl Nodes {
 impl Drop for Nodes {
     fn drop(&mut self) {
         self.kill();
-    }
-}
-
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Vec<Node>> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

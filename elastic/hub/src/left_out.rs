@@ -1,9 +1,6 @@
 //! Tells the user about the tensors of a model that are not loaded.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Mutex, PoisonError},
-};
+use std::collections::BTreeSet;
 
 use common::console;
 use dcp::{
@@ -11,6 +8,7 @@ use dcp::{
     convert::{Error, Source, Tensor, cast},
     unstable::omitted,
 };
+use parking_lot::Mutex;
 
 const ROWS_PER_READ: u64 = 1024;
 
@@ -76,7 +74,7 @@ fn differ(model: &dyn Source, first: &Tensor, second: &Tensor) -> Result<bool, E
 /// Prints a line once per process, because a command may open the same model several times.
 pub(crate) fn say_once(line: String) {
     static SAID: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    if SAID.lock().unwrap_or_else(PoisonError::into_inner).insert(line.clone()) {
+    if SAID.lock().insert(line.clone()) {
         console::err(&format!("elastic: {line}"));
     }
 }

@@ -5,9 +5,10 @@
 use std::{
     fmt,
     ops::Range,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
 };
 
+use parking_lot::Mutex;
 use pyo3::{call::PyCallArgs, conversion::FromPyObjectOwned, prelude::*, types::PyTuple};
 use shards::{Buffer, Error, Kernels, Result};
 use transport::collective::{self, DeviceAllocator, DeviceBlock, Dtype, Gpu, View, ViewMut};
@@ -43,7 +44,7 @@ pub(crate) struct Block {
 }
 
 pub(crate) fn set_operations(operations: Py<PyAny>) {
-    *OPERATIONS.lock().unwrap_or_else(PoisonError::into_inner) = Some(operations);
+    *OPERATIONS.lock() = Some(operations);
 }
 
 /// Python's `_model.blocks` module. `calls.rs` generates a method for each of its functions.
@@ -59,11 +60,7 @@ impl Blocks {
         R: for<'py> FromPyObjectOwned<'py>,
     {
         Python::attach(|py| {
-            let operations = OPERATIONS
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .as_ref()
-                .map(|all| all.bind(py).clone());
+            let operations = OPERATIONS.lock().as_ref().map(|all| all.bind(py).clone());
             let operations =
                 operations.ok_or_else(|| Error::device("the script has not called fit"))?;
             let result = operations.call_method1(name, arguments);

@@ -28,7 +28,7 @@ use std::{
     collections::BTreeMap,
     path::PathBuf,
     process::ExitCode,
-    sync::{Mutex, OnceLock, PoisonError, mpsc},
+    sync::{OnceLock, mpsc},
     thread::JoinHandle,
     time::Duration,
 };
@@ -39,6 +39,7 @@ use actors::{
 };
 use common::error::describe;
 use config::Config;
+use parking_lot::Mutex;
 use pyo3::{exceptions::PyValueError, prelude::*};
 use script_export::Description;
 
@@ -139,7 +140,7 @@ impl Solo {
 
 /// Returns whether the trainer has handed control to the script. Otherwise it is gone.
 fn serve(calls: &Mutex<Calls>, replica: &Bound<'_, PyAny>) -> PyResult<bool> {
-    let next = || calls.lock().unwrap_or_else(PoisonError::into_inner).recv();
+    let next = || calls.lock().recv();
     while let Ok(call) = replica.py().detach(next) {
         let Some(call) = call else { return Ok(true) };
         call(replica)?;

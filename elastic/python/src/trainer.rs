@@ -2,18 +2,13 @@
 //! script through [`Replica`]. The sibling modules add its methods, such as `settle`, with which
 //! the ranks agree on exceptions, and `run_body`, which runs the body of the script's own loop.
 
-use std::{
-    path::Path,
-    sync::{Arc, Mutex, PoisonError},
-    time::Instant,
-};
+use std::{path::Path, sync::Arc, time::Instant};
 
 use actors::worker::{
     Applied, Connector, Monitor, Settings, Snapshot, Start, Trainer, TrainerError,
 };
 use common::error::describe;
 use config::Config;
-use job::unstable::gpus::{self, KernelCheck};
 use job::{
     Era, Generation, Step, Token,
     explosion::Rise,
@@ -24,8 +19,12 @@ use job::{
     plan::{Shard, Source},
     report::{Digests, FinalReport, SCRIPT_FAILED},
     shares::Shares,
-    unstable::cost::{Profile, Retreat, ScriptMemory},
+    unstable::{
+        cost::{Profile, Retreat, ScriptMemory},
+        gpus::{self, KernelCheck},
+    },
 };
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use shards::{
@@ -408,7 +407,7 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
             };
             let mesh =
                 kernels.gpu.connect_in_background(host, Default::default(), groups, deadline)?;
-            *next_comm.lock().unwrap_or_else(PoisonError::into_inner) = comm;
+            *next_comm.lock() = comm;
             Ok(Box::new(mesh))
         }))
     }
@@ -421,8 +420,7 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
             if let Some(kernels) = Block::kernels(this.sizes.gpu).map_err(failed)? {
                 kernels.gpu.free_previous()?;
             }
-            this.strategy
-                .adopt(this.next_comm.lock().unwrap_or_else(PoisonError::into_inner).take());
+            this.strategy.adopt(this.next_comm.lock().take());
             Ok(mesh)
         })
     }

@@ -5,7 +5,7 @@ use std::{
     io,
     net::{IpAddr, TcpListener},
     path::Path,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -14,6 +14,7 @@ use anyhow::{Context, Result, anyhow};
 use dcp::Folder;
 use hyper::{Request, StatusCode, body::Incoming, header::HOST, http::uri::Authority};
 use job::unstable::record::Overview;
+use parking_lot::Mutex;
 use report::{Journal, unstable::set_liveness};
 use tokio::sync::watch;
 
@@ -140,7 +141,7 @@ fn serve(listener: TcpListener, journal: Journal, dump: &Path, flags: &RemoteArg
             http::error(StatusCode::FORBIDDEN, "open this page as localhost or by IP address")
         } else {
             let polled = polled.borrow().clone();
-            let mut journal = journal.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut journal = journal.lock();
             respond(&mut journal, polled, began, request.uri().path())
         })
     };

@@ -5,10 +5,12 @@ use std::{
     collections::VecDeque,
     io::{self, BufRead, BufReader},
     process::ChildStderr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     thread::JoinHandle,
     time::{Duration, Instant},
 };
+
+use parking_lot::Mutex;
 
 /// All of them.
 #[derive(Clone, Debug, Default)]
@@ -37,7 +39,7 @@ impl Voices {
     }
 
     fn is_news(&self, line: &str, now: Instant) -> bool {
-        let mut said = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut said = self.0.lock();
         said.retain(|(at, _)| now.saturating_duration_since(*at) < ALIKE);
         if said.iter().any(|(_, known)| known == line) {
             return false;

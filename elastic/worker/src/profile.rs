@@ -8,14 +8,12 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::atomic::{AtomicBool, Ordering},
     time::{Duration, Instant},
 };
 
 use config::Config;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tracing::{
     Subscriber,
@@ -96,7 +94,7 @@ impl<S: Subscriber + for<'lookup> LookupSpan<'lookup>> Layer<S> for Collector {
         let Some(label) = extensions.get_mut::<Label>() else { return };
         let Some(began) = label.began.take() else { return };
         let thread = std::thread::current().name().unwrap_or("unnamed").to_owned();
-        let mut spans = SPANS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut spans = SPANS.lock();
         if spans.len() < MOST {
             let (kind, name) = (span.name(), label.name.clone());
             spans.push(Span { kind, name, thread, began, ended });
@@ -132,7 +130,7 @@ impl Profiler {
             return;
         }
         ACTIVE.store(false, Ordering::Relaxed);
-        let spans = std::mem::take(&mut *SPANS.lock().unwrap_or_else(PoisonError::into_inner));
+        let spans = std::mem::take(&mut *SPANS.lock());
         let folder = self.folder.join(format!("iteration_{step}"));
         let path = folder.join(format!("rank{rank}_trace.json"));
         let written = fs::create_dir_all(&folder)

@@ -1,10 +1,7 @@
 //! What agents want done, done: messages on links, work on the checkpoint folder,
 //! processes.
 
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use actors::{
     agent::{core::Identity, storage::SharedFolder},
@@ -20,6 +17,7 @@ use job::{
     plan::WorkerRef,
     unstable::{AgentMessage, JobState, ToWorker},
 };
+use parking_lot::Mutex;
 
 use crate::{
     agent::Do,
@@ -329,14 +327,14 @@ impl World {
             for (number, boot, work) in others {
                 let (done, requests) = work();
                 let done = (boot, Task::Done(done, requests));
-                told.lock().unwrap_or_else(PoisonError::into_inner).push((number, done));
+                told.lock().push((number, done));
             }
         });
         self.memory.set_full(self.now < self.full_until);
         let done = work();
         self.memory.after();
         self.memory.set_full(false);
-        self.tasks.extend(outcomes.lock().unwrap_or_else(PoisonError::into_inner).drain(..));
+        self.tasks.extend(outcomes.lock().drain(..));
         done
     }
 

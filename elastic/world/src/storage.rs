@@ -7,7 +7,7 @@ use std::{
     net::SocketAddr,
     path::PathBuf,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -18,6 +18,7 @@ use dcp::{
     storage::{Object, Storage, Upload},
 };
 use job::{NodeId, reforming::Pulse};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     history::History,
@@ -99,12 +100,12 @@ impl Memory {
     /// Lets another node be faster: it acts between the next look of this one and
     /// the file that this one claims then (LG-1).
     pub(crate) fn meanwhile(&self, act: impl FnOnce() + Send + 'static) {
-        self.state().meanwhile = Some(Box::new(act));
+        self.shared.lock().meanwhile = Some(Box::new(act));
     }
 
     /// Nobody claimed anything: the other node is not faster.
     pub(crate) fn after(&self) {
-        let late = self.state().meanwhile.take();
+        let late = self.shared.lock().meanwhile.take();
         late.into_iter().for_each(|act| act());
     }
 
@@ -118,11 +119,11 @@ impl Memory {
     }
 
     pub(crate) fn make_bucket(&self) {
-        self.state().is_bucket = true;
+        self.shared.lock().is_bucket = true;
     }
 
     pub(crate) fn is_bucket(&self) -> bool {
-        self.state().is_bucket
+        self.shared.lock().is_bucket
     }
 
     pub(crate) fn mount(&self) -> Arc<Mount> {
@@ -132,7 +133,7 @@ impl Memory {
 
     /// Flips a bit in the middle of a file whose key begins and ends so.
     pub(crate) fn damage(&self, begin: &str, end: &str) -> bool {
-        let mut state = self.state();
+        let mut state = self.shared.lock();
         let found = |key: &&String| key.starts_with(begin) && key.ends_with(end);
         let Some(key) = state.files.keys().find(found).cloned() else { return false };
         let Some(file) = state.files.get_mut(&key) else { return false };
@@ -166,16 +167,16 @@ impl Memory {
 
     /// While it is full, no file can be written.
     pub(crate) fn set_full(&self, is_full: bool) {
-        self.state().is_full = is_full;
+        self.shared.lock().is_full = is_full;
     }
 
     /// The node's folder, for a read that takes so many requests.
     fn read(&self, requests: u64) -> io::Result<MutexGuard<'_, State>> {
         self.view.count(requests);
         match self.view.access() {
-            Access::Works | Access::ReadOnly => Ok(self.state()),
+            Access::Works | Access::ReadOnly => Ok(self.shared.lock()),
             Access::Failing => Err(io::ErrorKind::PermissionDenied.into()),
-            Access::OtherFolder => Ok(self.own.lock().unwrap_or_else(PoisonError::into_inner)),
+            Access::OtherFolder => Ok(self.own.lock()),
         }
     }
 
@@ -191,10 +192,6 @@ impl Memory {
     fn write(&self, requests: u64) -> io::Result<MutexGuard<'_, State>> {
         let state = self.change(requests)?;
         if state.is_full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(state) }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

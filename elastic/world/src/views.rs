@@ -3,10 +3,9 @@
 //! A storage task does all its I/O after one request's latency, and its result is delayed by that
 //! of the remaining requests. So other nodes see its writes earlier than on a real bucket.
 
-use std::sync::{
-    Mutex, PoisonError,
-    atomic::{AtomicU64, Ordering},
-};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
 
 use crate::{queue::Micros, world::World};
 
@@ -43,7 +42,7 @@ pub(crate) struct View {
 
 impl View {
     pub(crate) fn access(&self) -> Access {
-        *self.access.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.access.lock()
     }
 
     pub(crate) fn count(&self, requests: u64) {
@@ -68,7 +67,7 @@ impl World {
     #[doc(hidden)]
     pub fn set_access(&mut self, node: usize, access: Access) {
         let view = self.nodes[node].storage.view();
-        *view.access.lock().unwrap_or_else(PoisonError::into_inner) = access;
+        *view.access.lock() = access;
     }
 
     /// See [`Self::set_access`].

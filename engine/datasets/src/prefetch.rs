@@ -4,10 +4,12 @@
 use std::{
     collections::{HashMap, HashSet, VecDeque},
     io,
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::Error;
 
@@ -68,7 +70,7 @@ impl Prefetcher {
 
     /// Replaces the wanted samples. The most urgent come first.
     pub fn request(&self, samples: &[u64]) {
-        let state = &mut *self.0.lock();
+        let state = &mut *self.0.state.lock();
         state.wanted.clear();
         state.queue.clear();
         state.want(samples);
@@ -78,7 +80,7 @@ impl Prefetcher {
 
     /// Requests `new` samples after all others, and takes back one request for each `used` one.
     pub fn advance(&self, used: &[u64], new: &[u64]) {
-        let state = &mut *self.0.lock();
+        let state = &mut *self.0.state.lock();
         state.want(new);
         for sample in used {
             match state.wanted.get_mut(sample) {
@@ -100,7 +102,7 @@ impl Prefetcher {
         for &sample in samples {
             let started = Instant::now();
             loop {
-                let state = self.0.lock();
+                let state = self.0.state.lock();
                 if state.done.contains_key(&sample) {
                     break;
                 }
@@ -108,7 +110,8 @@ impl Prefetcher {
                     let last_error = state.last_error.clone();
                     return Err(WaitError::TimedOut { sample, last_error });
                 }
-                drop(self.0.fetched.wait_timeout(state, ABORT_POLL));
+                self.0.fetched.wait_for(&mut state, ABORT_POLL);
+                drop(state);
                 if abort() {
                     return Err(WaitError::Aborted);
                 }
@@ -120,13 +123,13 @@ impl Prefetcher {
     /// Returns a fetched sample. On `None`, the caller reads it directly, which reports any error.
     #[must_use]
     pub fn get(&self, sample: u64) -> Option<Vec<u8>> {
-        self.0.lock().done.get(&sample)?.clone()
+        self.0.state.lock().done.get(&sample)?.clone()
     }
 }
 
 impl Drop for Prefetcher {
     fn drop(&mut self) {
-        self.0.lock().closed = true;
+        self.0.state.lock().closed = true;
         self.request(&[]);
     }
 }
@@ -144,13 +147,10 @@ impl State {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn wait_for_work(&self) -> Option<u64> {
         let is_idle = |state: &mut State| state.queue.is_empty() && !state.closed;
-        let mut state = self.queued.wait_while(self.lock(), is_idle).ok()?;
+        let mut state = self.state.lock();
+        self.queued.wait_while(&mut state, is_idle);
         let sample = state.queue.pop_front()?;
         state.in_flight.insert(sample);
         Some(sample)
@@ -166,7 +166,7 @@ impl Shared {
                 tracing::warn!(%error, "retrying a dataset read");
                 thread::sleep(job_types::backoff(FIRST_BACKOFF, MAX_BACKOFF, failures - 1));
             }
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             state.in_flight.remove(&sample);
             state.last_error = transient.map(|error| match error {
                 Error::Io { source, .. } => source.to_string(),

@@ -3,25 +3,29 @@
 //! Opening costs the index only. Reading touches the bytes that are needed; see
 //! [`load`](crate::load).
 
-use std::collections::VecDeque;
-use std::fmt;
-use std::path::Path;
-use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::{
+    collections::VecDeque,
+    fmt,
+    path::Path,
+    sync::{Arc, atomic::AtomicU64},
+};
 
-use crate::dtype::Dtype;
-use crate::error::{Error, SliceError};
-use crate::index::{self, Form, Index, Place, TensorEntry};
-use crate::item::{Edges, Item, Slice};
-use crate::load::{check, prefetch::Fetched};
-use crate::partial;
-use crate::payload;
-use crate::region::Region;
-use crate::storage::{Dir, Object, is_url};
-use crate::stream::Stream;
-use crate::threads::look_up;
-use crate::value::{Segment, Value};
-use crate::zip;
+use parking_lot::Mutex;
+
+use crate::{
+    dtype::Dtype,
+    error::{Error, SliceError},
+    index::{self, Form, Index, Place, TensorEntry},
+    item::{Edges, Item, Slice},
+    load::{check, prefetch::Fetched},
+    partial, payload,
+    region::Region,
+    storage::{Dir, Object, is_url},
+    stream::Stream,
+    threads::look_up,
+    value::{Segment, Value},
+    zip,
+};
 
 /// Local files that stay open between reads; the others are opened again.
 const OPEN_FILES: usize = 256;
@@ -190,7 +194,7 @@ impl Checkpoint {
             return Ok(Item::Slice(self.slice(fqn, place)?));
         }
         let waiting = {
-            let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut streams = self.streams.lock();
             let at = streams.iter().position(|(waiting, _)| *waiting == place);
             at.and_then(|at| streams.remove(at))
         };
@@ -206,7 +210,7 @@ impl Checkpoint {
     /// Takes an item back, so that whoever wants the next piece of it reads on.
     pub(crate) fn put_back(&self, place: Place, item: Item) {
         if let Item::Stream(stream) = item {
-            let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut streams = self.streams.lock();
             streams.push_back((place, stream));
             if streams.len() > OPEN_STREAMS {
                 streams.pop_front();
@@ -221,7 +225,7 @@ impl Checkpoint {
             return Err(self.bad_slice(fqn, place, SliceError::Short(file.len())));
         }
         let (offset, length, read) = (place.offset, place.length, AtomicU64::new(0));
-        let batch = self.fetched.lock().unwrap_or_else(PoisonError::into_inner);
+        let batch = self.fetched.lock();
         let fetched = batch.iter().filter(|range| range.file == place.file).cloned().collect();
         Ok(Slice { file, fetched, offset, length, read })
     }
@@ -253,7 +257,7 @@ impl Checkpoint {
     pub(crate) fn file(&self, number: u32) -> Result<Arc<dyn Object>, Error> {
         let open = || check::open(&self.dir, &self.index.files[number as usize]);
         let Some(cell) = self.files.get(number as usize) else { return open() };
-        match &mut *cell.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &mut *cell.lock() {
             Some(file) => Ok(Arc::clone(file)),
             closed => Ok(Arc::clone(closed.insert(open()?))),
         }

@@ -4,14 +4,19 @@
 //! does not depend on what a stranger's stream says. Whoever reads forwards
 //! decodes it once; to go back is to begin again.
 
-use std::fmt::Display;
-use std::io::{self, BufRead, BufReader, Read};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::{
+    fmt::Display,
+    io::{self, BufRead, BufReader, Read},
+    sync::Arc,
+};
 
+use parking_lot::Mutex;
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
-use crate::item::{EDGE, Edges, Slice, piece_of};
-use crate::storage::Object;
+use crate::{
+    item::{EDGE, Edges, Slice, piece_of},
+    storage::Object,
+};
 
 /// The window of streams that zstd's usual levels write; only `--ultra` and `--long`
 /// take more.
@@ -62,7 +67,7 @@ impl Object for Stream {
     }
 
     fn read_at(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
-        let mut decoder = self.decoder.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut decoder = self.decoder.lock();
         if at < decoder.at {
             *decoder = Decoder::new(&self.slice);
         }

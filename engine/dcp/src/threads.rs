@@ -1,12 +1,17 @@
 //! Work that several threads share.
 
-use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::thread;
+use std::{
+    collections::VecDeque,
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+};
 
-use crate::error::Error;
-use crate::storage::{Dir, is_url};
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::{
+    error::Error,
+    storage::{Dir, is_url},
+};
 
 /// A file system opens so many files sooner than threads start.
 const FEW_FILES: usize = 16;
@@ -23,7 +28,7 @@ pub(crate) fn in_parallel<T: Send>(
     }
     let threads = threads.min(items.len());
     let (queue, failed) = (Mutex::new(items.into_iter()), AtomicBool::new(false));
-    let take = || lock(&queue).next();
+    let take = || queue.lock().next();
     let serve = || {
         while !failed.load(Ordering::Relaxed) {
             let Some(item) = take() else { break };
@@ -81,11 +86,6 @@ pub(crate) fn look_up<I: Clone + Send, T: Send>(
     let is_slow = items.len() > FEW_FILES || is_url(&dir.path());
     let threads = if is_slow { dir.storage().parallelism().min(items.len()) } else { 1 };
     in_order(threads, items.into_iter(), work, |results| results.collect())
-}
-
-/// Locks a value that stays valid whatever a panicking thread did.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Threads that are worth starting for a local disk.

@@ -1,20 +1,25 @@
 //! Checks everything that can be checked about a checkpoint.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::atomic::{AtomicU64, Ordering},
+};
 
-use crate::checkpoint::Checkpoint;
-use crate::digest::{Digest, FileDigest, SUMS, from_sums};
-use crate::dtype::Dtype;
-use crate::error::Error;
-use crate::index::{Chunk, Form, METADATA, Place, TensorEntry};
-use crate::item::Edges;
-use crate::load::check_tensor;
-use crate::payload::Tensor;
-use crate::region::Region;
-use crate::storage::Object as _;
-use crate::threads::{in_parallel, lock, look_up};
+use parking_lot::Mutex;
+
+use crate::{
+    checkpoint::Checkpoint,
+    digest::{Digest, FileDigest, SUMS, from_sums},
+    dtype::Dtype,
+    error::Error,
+    index::{Chunk, Form, METADATA, Place, TensorEntry},
+    item::Edges,
+    load::check_tensor,
+    payload::Tensor,
+    region::Region,
+    storage::Object as _,
+    threads::{in_parallel, look_up},
+};
 
 /// How many different problems are told; the rest is counted.
 const TOLD: usize = 4;
@@ -76,8 +81,7 @@ impl Checkpoint {
         let check = Check { checkpoint: self, problems: &problems, progress: &progress };
         let vouched = check.files(&known)?;
         check.items(&vouched)?;
-        let Problems { count, first } =
-            problems.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let Problems { count, first } = problems.into_inner();
         if count > 0 {
             return Err(Error::Damaged { path: self.dir().path(), count, first });
         }
@@ -178,7 +182,7 @@ impl Check<'_> {
             match FileDigest::of_watched(dir, name, each, self.progress) {
                 Err(problem) => add(self.problems, problem)?,
                 Ok(found) => match stored.iter().find(|&&stored| stored != found.xxh128) {
-                    None => drop(lock(&good).insert(name.as_str())),
+                    None => drop(good.lock().insert(name.as_str())),
                     Some(&stored) => {
                         add(self.problems, Error::Digest { path: dir.path_of(name), stored })?;
                     }
@@ -186,7 +190,7 @@ impl Check<'_> {
             }
             Ok(())
         })?;
-        Ok(good.into_inner().unwrap_or_else(PoisonError::into_inner))
+        Ok(good.into_inner())
     }
 
     /// Looks at every shard and object; reads the elements of those that lie in
@@ -241,7 +245,7 @@ fn add(problems: &Mutex<Problems>, problem: Error) -> Result<(), Error> {
     if !problem.is_damage() {
         return Err(problem);
     }
-    let mut problems = lock(problems);
+    let mut problems = problems.lock();
     problems.count += 1;
     // A missing file is missed by each of its shards.
     let new = |told: &Error| told.to_string() != problem.to_string();

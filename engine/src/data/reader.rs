@@ -1,14 +1,9 @@
 //! Reads and prefetches the samples of a mixture of datasets, numbered consecutively across them.
 
-use std::{
-    collections::VecDeque,
-    io,
-    ops::Range,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::VecDeque, io, ops::Range, sync::Arc, time::Duration};
 
 use datasets::{Mixture, Prefetcher, TokenFile, WaitError, tokens};
+use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
 use super::batch::{Batch, Error};
@@ -95,7 +90,7 @@ impl Reader {
         samples: impl Fn(u64) -> Vec<u64>,
     ) -> Vec<u64> {
         let Some(now) = steps.next().map(|step| (step, samples(step))) else { return Vec::new() };
-        let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut window = self.window.lock();
         let expected_at = window.iter().position(|expected| *expected == now);
         let past = expected_at.unwrap_or(window.len());
         let used: Vec<_> = window.drain(..past).flat_map(|(_, samples)| samples).collect();

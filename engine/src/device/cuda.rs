@@ -1,10 +1,8 @@
 //! The process-wide handles of each GPU: the driver, NCCL and the loaded kernels.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
+use parking_lot::Mutex;
 use tch::{Kind, Tensor};
 use transport::collective::{self, DeviceAllocator, DeviceBlock, Gpu, GpuProperties};
 
@@ -46,7 +44,7 @@ pub fn check_kernels(
 
 fn open_once(index: usize, wants_fused: bool) -> Result<Arc<Context>, Error> {
     static OPEN: Mutex<BTreeMap<usize, Arc<Context>>> = Mutex::new(BTreeMap::new());
-    let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut open = OPEN.lock();
     if let Some(context) = open.get(&index) {
         return Ok(Arc::clone(context));
     }

@@ -1,8 +1,9 @@
 //! A unit's linear layers: plain, float8 or quantized, with or without a LoRA adapter.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use layouts::model::{Float8Recipe, Split};
+use parking_lot::Mutex;
 use tch::{Kind, Tensor};
 
 use super::{Error, Unit, batch::upload, matmul::Matmul, weights::Weight};
@@ -34,7 +35,7 @@ impl Unit<'_> {
         let joint = x.f_detach()?;
         let total = Arc::clone(&sum);
         link(&joint, &[x], move |_| {
-            let total = total.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let total = total.lock().take();
             total.iter().map(|total| Ok(total.f_view(&*size)?)).collect()
         })?;
         let product = |(module, (_, weight)): (&&str, (usize, &Tensor))| {
@@ -45,7 +46,7 @@ impl Unit<'_> {
             let weight = weight.f_detach()?.f_to_kind(x.kind())?;
             link(&out, &[&product, &joint], move |gradient| {
                 let rows = gradient.f_flatten(0, -2)?;
-                match &mut *sum.lock().unwrap_or_else(PoisonError::into_inner) {
+                match &mut *sum.lock() {
                     Some(sum) => _ = sum.f_addmm_(&rows, &weight)?,
                     first => *first = Some(rows.f_mm(&weight)?),
                 }

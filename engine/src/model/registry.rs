@@ -1,10 +1,9 @@
 //! The models that the engine knows, by name and flavor: its own, and those that a program
 //! brings along.
 
-use std::sync::{PoisonError, RwLock};
-
 use layouts::model::Block;
 pub use layouts::model::{Error, RopeScaling, Shape};
+use parking_lot::RwLock;
 
 use super::{Model, Pairs, gpt2::Gpt2, llama3::Llama3};
 
@@ -27,13 +26,13 @@ static BROUGHT: RwLock<Vec<Family>> = RwLock::new(Vec::new());
 /// Makes a model known. One of a name that is known already takes its place.
 pub fn register(family: Family) {
     // Nothing panics while it is held.
-    let mut brought = BROUGHT.write().unwrap_or_else(PoisonError::into_inner);
+    let mut brought = BROUGHT.write();
     brought.retain(|known| known.name != family.name);
     brought.push(family);
 }
 
 fn brought(name: &str) -> Option<Family> {
-    let brought = BROUGHT.read().unwrap_or_else(PoisonError::into_inner);
+    let brought = BROUGHT.read();
     brought.iter().find(|known| known.name == name).copied()
 }
 

@@ -11,12 +11,9 @@
 
 mod overlap;
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex, PoisonError},
-    time::Instant,
-};
+use std::{fmt, sync::Arc, time::Instant};
 
+use parking_lot::Mutex;
 use tch::Tensor;
 use transport::collective::{self, Communicator, Pending, Reduce};
 
@@ -305,8 +302,7 @@ impl Group {
         + 'static,
     ) -> Result<Started, Error> {
         let member = self.0.as_ref().ok_or_else(|| Error::torch("a collective without a group"))?;
-        let (mut comm, deadline) =
-            (member.comm.lock().unwrap_or_else(PoisonError::into_inner), member.deadline);
+        let (mut comm, deadline) = (member.comm.lock(), member.deadline);
         Ok(Started(comm.start(move |comm| {
             run(comm, &input, &mut output, deadline)?;
             Ok((input, output))
@@ -320,7 +316,7 @@ impl Group {
     ) -> Result<(), Error> {
         let Some(member) = &self.0 else { return Ok(()) };
         // A panic in a collective ends the rank anyway.
-        let mut comm = member.comm.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut comm = member.comm.lock();
         Ok(run(comm.as_mut(), member.deadline)?)
     }
 }

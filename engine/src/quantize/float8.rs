@@ -4,12 +4,10 @@
 //! `cuda::fused(x, suits)` returns our fused kernels if `x` is on a GPU that uses them, and
 //! `suits(x)` holds.
 
-use std::{
-    mem::take,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{mem::take, sync::Arc};
 
 use layouts::model::{Float8Recipe, Split};
+use parking_lot::Mutex;
 use tch::{Kind, Tensor};
 use transport::collective::Reduce;
 
@@ -52,7 +50,7 @@ pub(crate) struct Cast(Arc<Mutex<Option<Operand>>>);
 
 impl Cast {
     fn get_or(&self, cast: impl FnOnce() -> Result<Operand, Error>) -> Result<Operand, Error> {
-        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.0.lock();
         let Operand { values, scale } = cached.take().map_or_else(cast, Ok)?;
         let another_layer_needs_it = Arc::strong_count(&self.0) > 1;
         if another_layer_needs_it {
@@ -119,7 +117,7 @@ impl Linear {
         let transposed = Mutex::new(transposed);
         link(&out, &[x, weight], move |gradient| {
             // This closure outlives its call, and the last layer to use the cast must free it.
-            let transposed = take(&mut *transposed.lock().unwrap_or_else(PoisonError::into_inner));
+            let transposed = take(&mut *transposed.lock());
             self.backward(gradient, &input, &matrix, scales.clone(), &transposed)
         })?;
         Ok(out)

@@ -3,9 +3,8 @@
 //! A tensor is a sequence of records ([`BaseFormat::record`]): 64 codes and their f32 scale or,
 //! with double quantization, 256 · 64 codes, 256 8-bit scales, and their f32 scale and offset.
 
-use std::sync::{Mutex, PoisonError};
-
 use layouts::model::BaseFormat;
+use parking_lot::Mutex;
 use tch::{Device, Kind, Tensor};
 
 use crate::{
@@ -80,7 +79,7 @@ impl Decoder {
             // Opening a GPU checks its kernel against the CPU's decoder, which takes the lock.
             cuda::context(index)?;
         }
-        let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = ALL.lock();
         if let Some(decoder) = all.iter().find(|decoder| decoder.tables.device() == device) {
             return Ok(decoder.clone());
         }

@@ -1,10 +1,8 @@
 //! The optimizer step over a rank's shard.
 
-use std::{
-    ops::Range,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{ops::Range, sync::Arc};
 
+use parking_lot::Mutex;
 use shards::unstable::matrices::direction;
 use tch::Device;
 
@@ -56,7 +54,7 @@ pub(crate) fn of_copies(
     let directions = Arc::new(Mutex::new(directions));
     move |state, gradient| {
         let find = |elements: &_| {
-            let all = directions.lock().unwrap_or_else(PoisonError::into_inner);
+            let all = directions.lock();
             all.iter().find_map(|of| direction(of, elements))
         };
         Ok(apply(&optimizers, update, &layout, state, gradient, find)?)

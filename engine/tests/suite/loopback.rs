@@ -18,9 +18,7 @@ use engine::gradient;
 use job_types::Token;
 use layouts::shares::Shares;
 use tch::{Kind, Tensor};
-use transport::collective::{
-    Communicator, Dtype, Error, Job, Partition, Reduce, View, ViewMut,
-};
+use transport::collective::{Communicator, Dtype, Error, Job, Partition, Reduce, View, ViewMut};
 
 /// One rank of a mesh in memory.
 pub(crate) struct Loopback {

@@ -15,10 +15,12 @@ use std::{
     fs::{self, File},
     io::{self, Write},
     path::{Path, PathBuf},
-    sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, Weak},
+    sync::{Arc, OnceLock, Weak},
     thread,
     time::{Duration, Instant},
 };
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 pub use file::LogFile;
 pub use passwords::{hide_in_urls, hide_passwords, hide_values};
@@ -44,7 +46,7 @@ static OPEN: Mutex<Vec<Weak<Shared>>> = Mutex::new(Vec::new());
 /// seconds in all. For a process that exits without dropping them: a destination may have
 /// recovered since the last retry.
 pub fn flush_all() {
-    let open = OPEN.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let open = OPEN.lock().clone();
     let open: Vec<_> = open.iter().filter_map(Weak::upgrade).collect();
     for shared in &open {
         let mut queue = shared.lock();
@@ -143,7 +145,7 @@ impl Appender {
         let (queue, changed) = Default::default();
         let shared = Arc::new(Shared { name, echoes, gap, queue, changed });
         let writer = Arc::clone(&shared);
-        let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = OPEN.lock();
         open.retain(|other| other.strong_count() > 0);
         open.push(Arc::downgrade(&shared));
         thread::Builder::new().name("appender".into()).spawn(move || {
@@ -200,7 +202,7 @@ impl Drop for Appender {
         queue.closed = true;
         self.0.changed.notify_all();
         if queue.writing.is_none_or(|since| since.elapsed() < FLUSH_TIMEOUT) {
-            drop(self.0.wait_while(queue, FLUSH_TIMEOUT, |queue| !queue.finished));
+            self.0.changed.wait_while_for(&mut queue, |queue| !queue.finished, FLUSH_TIMEOUT);
         }
     }
 }
@@ -224,17 +226,7 @@ impl Queue {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn wait_while<'a>(
-        &self,
-        queue: MutexGuard<'a, Queue>,
-        timeout: Duration,
-        condition: impl FnMut(&mut Queue) -> bool,
-    ) -> MutexGuard<'a, Queue> {
-        let waited = self.changed.wait_timeout_while(queue, timeout, condition);
-        waited.unwrap_or_else(PoisonError::into_inner).0
+        self.queue.lock()
     }
 
     fn wait_until_written(&self, timeout: Duration) -> bool {
@@ -242,7 +234,9 @@ impl Shared {
             let is_blocked = queue.writing.is_some_and(|since| since.elapsed() >= timeout);
             queue.bytes > 0 && !queue.failing && !is_blocked
         };
-        self.wait_while(self.lock(), timeout, busy).bytes == 0
+        let mut queue = self.lock();
+        self.changed.wait_while_for(&mut queue, busy, timeout);
+        queue.bytes == 0
     }
 
     /// The writer thread. It retries each batch until it is written or the appender is dropped.
@@ -287,8 +281,9 @@ impl Shared {
 
     fn next_batch(&self) -> Option<Vec<u8>> {
         let idle = |queue: &mut Queue| queue.batches.is_empty() && !queue.closed;
-        let woken = self.changed.wait_while(self.lock(), idle);
-        woken.unwrap_or_else(PoisonError::into_inner).batches.pop_front()
+        let mut queue = self.lock();
+        self.changed.wait_while(&mut queue, idle);
+        queue.batches.pop_front()
     }
 
     fn on_written(&self, bytes: usize) {
@@ -320,7 +315,7 @@ impl Shared {
             self.warn_of_outage(&error.to_string());
         }
         let should_wait = |queue: &mut Queue| !queue.closed && !queue.retry_now;
-        drop(self.wait_while(self.lock(), RETRY_INTERVAL, should_wait));
+        self.changed.wait_while_for(&mut self.lock(), should_wait, RETRY_INTERVAL);
     }
 
     fn warn_of_outage(&self, cause: &str) {

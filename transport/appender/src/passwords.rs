@@ -1,6 +1,6 @@
 //! Keeps the credentials in URLs, and other known secrets, out of messages.
 
-use std::sync::{PoisonError, RwLock};
+use parking_lot::RwLock;
 
 /// Endings of the names of query parameters that hold a credential.
 const SECRETS: [&str; 6] = ["sig", "signature", "token", "password", "secret", "key"];
@@ -9,13 +9,13 @@ static VALUES: RwLock<Vec<String>> = RwLock::new(Vec::new());
 
 /// From now on, [`hide_passwords`] also hides these values wherever they occur.
 pub fn hide_values(values: &[String]) {
-    VALUES.write().unwrap_or_else(PoisonError::into_inner).extend_from_slice(values);
+    VALUES.write().extend_from_slice(values);
 }
 
 /// `text` with `***` for the credentials of URLs, and for each value of [`hide_values`].
 #[must_use]
 pub fn hide_passwords(text: &str) -> String {
-    let values = VALUES.read().unwrap_or_else(PoisonError::into_inner);
+    let values = VALUES.read();
     values.iter().fold(hide_in_urls(text), |text, value| text.replace(value, "***"))
 }
 

@@ -8,7 +8,7 @@ struct FakeDisk(Arc<Mutex<(Vec<u8>, usize)>>);
 
 impl Write for FakeDisk {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let (content, size) = &mut *self.0.lock().unwrap();
+        let (content, size) = &mut *self.0.lock();
         let count = bytes.len().min(*size - content.len());
         content.extend(&bytes[..count]);
         if count == 0 { Err(io::ErrorKind::StorageFull.into()) } else { Ok(count) }
@@ -22,7 +22,7 @@ impl Write for FakeDisk {
 static WARNINGS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 fn warnings_about(name: &str) -> Vec<String> {
-    WARNINGS.lock().unwrap().iter().filter(|line| line.contains(name)).cloned().collect()
+    WARNINGS.lock().iter().filter(|line| line.contains(name)).cloned().collect()
 }
 
 fn line(number: usize) -> String {
@@ -39,18 +39,18 @@ fn wait_until(condition: impl Fn() -> bool) {
 
 #[test]
 fn a_full_disk_costs_only_what_overflows_and_is_reported_twice() {
-    echo_warnings(|line| WARNINGS.lock().unwrap().push(line.into()));
+    echo_warnings(|line| WARNINGS.lock().push(line.into()));
     let disk = FakeDisk::default();
-    disk.0.lock().unwrap().1 = 1500;
+    disk.0.lock().1 = 1500;
     let appender = Appender::file(Path::new("full.log"), disk.clone(), Some(gap_line)).unwrap();
     (0..5000).for_each(|number| appender.append_and_wait(line(number).as_bytes()));
     assert!(!appender.flush());
-    disk.0.lock().unwrap().1 = usize::MAX;
+    disk.0.lock().1 = usize::MAX;
     wait_until(|| warnings_about("full.log").len() == 2);
     appender.append(b"next\n");
     drop(appender);
 
-    let text = String::from_utf8(disk.0.lock().unwrap().0.clone()).unwrap();
+    let text = String::from_utf8(disk.0.lock().0.clone()).unwrap();
     let kept = text.lines().count() - 2;
     assert!((0..=1).contains(&(kept - CAPACITY.div_ceil(1000))), "{kept}");
     let gap = format!("{{\"kind\":\"lines_dropped\",\"count\":{}}}\n", 5000 - kept);
@@ -68,9 +68,9 @@ fn a_process_that_exits_right_after_an_outage_loses_no_record() {
     let appender = Appender::stream("exit", disk.clone()).unwrap();
     appender.append(b"queued\n");
     assert!(!appender.flush());
-    disk.0.lock().unwrap().1 = usize::MAX;
+    disk.0.lock().1 = usize::MAX;
     flush_all();
-    assert_eq!(disk.0.lock().unwrap().0, b"queued\n");
+    assert_eq!(disk.0.lock().0, b"queued\n");
 }
 
 /// A test double of a disk that tells, at each successful write, whether a file exists.
@@ -96,7 +96,7 @@ fn the_marker_stays_until_the_whole_backlog_is_written() {
     appender.append(b"one\n");
     wait_until(|| marker.exists());
     appender.append(b"two\n");
-    disk.0.lock().unwrap().1 = usize::MAX;
+    disk.0.lock().1 = usize::MAX;
     wait_until(|| appender.flush());
     assert_eq!(marked.try_iter().collect::<Vec<_>>(), [true, true]);
     assert!(!marker.exists());

@@ -2,8 +2,7 @@
 //! worker, so its place is a fact of the process: every log line carries it,
 //! whichever thread writes the line.
 
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use crate::{Generation, NodeId, Step};
@@ -33,11 +32,11 @@ impl Place {
     /// This process's place now.
     #[must_use]
     pub fn now() -> Self {
-        PLACE.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        PLACE.lock().clone()
     }
 }
 
 /// Changes this process's place.
 pub fn change(change: impl FnOnce(&mut Place)) {
-    change(&mut PLACE.lock().unwrap_or_else(PoisonError::into_inner));
+    change(&mut PLACE.lock());
 }

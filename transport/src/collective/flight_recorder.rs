@@ -6,11 +6,13 @@ use std::{
     collections::VecDeque,
     fmt,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Operations remembered of each communicator: a few steps of training.
 const CAPACITY: usize = 64;
@@ -97,8 +99,8 @@ impl Recorder {
     #[must_use]
     pub fn records(&self) -> Vec<Record> {
         let mut all = Vec::new();
-        for track in lock(&self.tracks).iter() {
-            all.extend(lock(&track.ring).iter().map(|running| {
+        for track in self.tracks.lock().iter() {
+            all.extend(track.ring.lock().iter().map(|running| {
                 let mut record = running.record.clone();
                 if matches!(record.state, State::Running | State::Queued) {
                     record.elapsed = running.started.elapsed();
@@ -129,7 +131,7 @@ impl Recorder {
             format!("{}{more}", names.join(" "))
         });
         let track = Track { ring: Arc::default(), communicator: communicator.into() };
-        let mut tracks = lock(&self.tracks);
+        let mut tracks = self.tracks.lock();
         if tracks.len() == TRACKS {
             // The mesh itself is the first.
             tracks.remove(1);
@@ -142,7 +144,7 @@ impl Recorder {
 impl Track {
     /// Notes that an operation begins; its number.
     pub(super) fn begin(&self, operation: &'static str) -> u64 {
-        let mut ring = lock(&self.ring);
+        let mut ring = self.ring.lock();
         let number = ring.back().map_or(0, |last| last.record.number + 1);
         if ring.len() == CAPACITY {
             ring.pop_front();
@@ -156,7 +158,7 @@ impl Track {
 
     /// The running operation has so many bytes more to move.
     pub(super) fn count(&self, bytes: u64) {
-        if let Some(last) = lock(&self.ring).back_mut() {
+        if let Some(last) = self.ring.lock().back_mut() {
             last.record.bytes += bytes;
         }
     }
@@ -172,7 +174,7 @@ impl Track {
     }
 
     fn set(&self, number: u64, state: State) -> Duration {
-        let mut ring = lock(&self.ring);
+        let mut ring = self.ring.lock();
         let running = ring.iter_mut().rev().find(|running| running.record.number == number);
         let Some(running) = running else { return Duration::ZERO };
         let elapsed = running.started.elapsed();
@@ -205,10 +207,6 @@ impl fmt::Display for Record {
             }
         }
     }
-}
-
-fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

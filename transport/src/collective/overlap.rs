@@ -3,15 +3,15 @@
 use std::{
     ops::Range,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         mpsc::{self, Receiver, SyncSender},
     },
     thread::JoinHandle,
     time::Instant,
 };
 
-use job_types::Token;
-use job_types::shares::Shares;
+use job_types::{Token, shares::Shares};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{
     Communicator, Error, Job, Partition, Reduce, View, ViewMut, flight_recorder::add_blocked,
@@ -54,7 +54,7 @@ impl Overlapped {
             for job in todo {
                 // A panic in a job is its caller's to see, in what it waits for.
                 let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-                    job(lock(&theirs).as_mut());
+                    job(theirs.lock().as_mut());
                 }));
                 if done.send(()).is_err() {
                     return;
@@ -76,7 +76,7 @@ impl Overlapped {
             self.under_way -= 1;
         }
         add_blocked(waiting.elapsed());
-        lock(&self.inner)
+        self.inner.lock()
     }
 }
 
@@ -88,11 +88,6 @@ impl Drop for Overlapped {
             let _ = thread.join();
         }
     }
-}
-
-fn lock(inner: &Mutex<Box<dyn Communicator>>) -> MutexGuard<'_, Box<dyn Communicator>> {
-    // A job that panicked left a communicator that failed or goes on.
-    inner.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Communicator for Overlapped {
@@ -240,7 +235,7 @@ impl Communicator for Overlapped {
     fn enqueue(&mut self, job: Job) {
         if self.stream_ordered {
             // NCCL is only safe with one launching thread per GPU.
-            return lock(&self.inner).enqueue(job);
+            return self.inner.lock().enqueue(job);
         }
         // The thread ends after this value only, so that it takes the job.
         if self.jobs.as_ref().is_some_and(|jobs| jobs.send(job).is_ok()) {

@@ -4,12 +4,13 @@
 use std::{
     fmt, io,
     net::{SocketAddr, TcpListener, UdpSocket},
-    sync::{Arc, PoisonError, RwLock, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
 use bytes::Bytes;
 use job_types::{Incarnation, NodeId, StoreId};
+use parking_lot::RwLock;
 use quinn::{Endpoint, EndpointConfig, Incoming, VarInt, crypto::rustls::HandshakeData};
 use rustls::crypto::ring;
 use tokio::{
@@ -296,8 +297,7 @@ impl Control {
         let client = tls::peer_client(&identity, &inner.options)?;
         inner.liveness.set_store(identity.store());
         inner.door.know_members(Key::of_members(&identity.authority));
-        *inner.local.write().unwrap_or_else(PoisonError::into_inner) =
-            Some(Arc::new(Local { identity, client }));
+        *inner.local.write() = Some(Arc::new(Local { identity, client }));
         inner.endpoint.set_server_config(Some(server));
         Ok(())
     }
@@ -310,8 +310,7 @@ impl Control {
         if opaque.len() > MAX_OPAQUE {
             return Err(BindError::Opaque(opaque.len()));
         }
-        *self.inner.introduction.write().unwrap_or_else(PoisonError::into_inner) =
-            (incarnation, opaque);
+        *self.inner.introduction.write() = (incarnation, opaque);
         Ok(())
     }
 
@@ -425,14 +424,13 @@ impl Control {
 
 impl Inner {
     pub(super) fn local(&self) -> Option<Arc<Local>> {
-        self.local.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.local.read().clone()
     }
 
     /// The hello for a node with this store.
     pub(super) fn hello(&self, local: &Local, to: StoreId) -> Hello {
         let subject = local.identity.subject();
-        let (incarnation, opaque) =
-            self.introduction.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let (incarnation, opaque) = self.introduction.read().clone();
         let standing = self.sessions.get(to);
         let open = standing.filter(|session| session.connection.close_reason().is_none());
         Hello {

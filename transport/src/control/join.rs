@@ -11,11 +11,12 @@
 use std::{
     collections::HashMap,
     net::{IpAddr, Ipv4Addr, SocketAddr},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use job_types::{NodeId, StoreId, codec};
+use parking_lot::Mutex;
 use quinn::{Connection, ConnectionError, SendStream};
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -337,18 +338,18 @@ impl Default for Gate {
 
 impl Gate {
     pub(super) fn set(&self, gate: Option<JoinGate>) {
-        *self.gate.lock().unwrap_or_else(PoisonError::into_inner) = gate;
+        *self.gate.lock() = gate;
     }
 
     fn get(&self) -> Option<JoinGate> {
-        self.gate.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.gate.lock().clone()
     }
 
     /// Each address has guesses of its own, so that one that wastes them keeps nobody
     /// else out. Those beyond the most that are remembered share theirs.
     pub(super) fn admits(&self, addr: IpAddr) -> bool {
         let now = Instant::now();
-        let mut guesses = self.guesses.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut guesses = self.guesses.lock();
         if guesses.len() >= ADDRESSES {
             guesses.retain(|_, throttle| now.saturating_duration_since(throttle.at) < REFILLED);
         }

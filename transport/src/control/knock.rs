@@ -11,12 +11,10 @@
 //! What is recorded on its way can be shown once more, from an address of the recorder's
 //! own, to each node that has not taken it yet: that costs one handshake.
 
-use std::{
-    collections::VecDeque,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::VecDeque;
 
 use hmac::{Hmac, Mac};
+use parking_lot::{Mutex, MutexGuard};
 use quinn::ConnectionId;
 use sha2::Sha256;
 
@@ -87,17 +85,17 @@ struct Known {
 impl Door {
     /// Answers the members of a job.
     pub(super) fn know_members(&self, key: Key) {
-        self.lock().members = Some(key);
+        self.0.lock().members = Some(key);
     }
 
     /// Answers these newcomers and no others.
     pub(super) fn know_newcomers(&self, keys: Vec<Key>) {
-        self.lock().newcomers = keys;
+        self.0.lock().newcomers = keys;
     }
 
     /// Whether somebody who knows a secret made this knock.
     pub(super) fn knows(&self, knock: &ConnectionId) -> bool {
-        let known = self.lock();
+        let known = self.0.lock();
         let parts = knock.split_at_checked(NONCE).filter(|_| knock.len() == KNOCK);
         parts.is_some_and(|parts| {
             known.members.iter().chain(&known.newcomers).any(|key| key.made(parts))
@@ -107,7 +105,7 @@ impl Door {
     /// Takes a knock that is known. False when it was taken before.
     pub(super) fn take(&self, knock: &ConnectionId) -> bool {
         let Some(nonce) = knock.first_chunk::<NONCE>() else { return false };
-        let taken = &mut self.lock().taken;
+        let taken = &mut self.0.lock().taken;
         if taken.contains(nonce) {
             return false;
         }
@@ -116,10 +114,6 @@ impl Door {
         }
         taken.push_back(*nonce);
         true
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -158,7 +152,7 @@ mod tests {
         let first = ConnectionId::new(&key.knock());
         assert!(door.take(&first));
         (0..TAKEN).for_each(|_| assert!(door.take(&ConnectionId::new(&key.knock()))));
-        assert_eq!(door.lock().taken.len(), TAKEN);
+        assert_eq!(door.0.lock().taken.len(), TAKEN);
         assert!(door.take(&first), "it was forgotten");
     }
 }

@@ -16,15 +16,12 @@ use std::{
     collections::HashMap,
     io,
     net::{SocketAddr, TcpListener},
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
-use super::{
-    tcp,
-    turned::{Counters, Reason},
-};
 use job_types::StoreId;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::net::sockopt;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -32,6 +29,11 @@ use tokio::{
     sync::{Notify, Semaphore},
     task::{AbortHandle, JoinSet},
     time::{sleep, timeout},
+};
+
+use super::{
+    tcp,
+    turned::{Counters, Reason},
 };
 
 /// The most connections at a time that have not named a peer yet.
@@ -89,13 +91,13 @@ impl Liveness {
     /// Answers watchers.
     pub(super) fn serve(&self, listener: tokio::net::TcpListener) {
         let task = tokio::spawn(serve(listener, Arc::clone(&self.own)));
-        *self.server.lock().unwrap_or_else(PoisonError::into_inner) = Some(task.abort_handle());
+        *self.server.lock() = Some(task.abort_handle());
     }
 
     /// Watches one process, instead of an earlier one of the same store.
     pub(super) fn watch(&self, store: StoreId, boot: u64, addr: SocketAddr) {
         let Some(own) = self.own.name() else { return };
-        let mut peers = self.own.peers();
+        let mut peers = self.own.peers.lock();
         if peers.get(&store).is_some_and(|(known, task)| *known == boot && !task.is_finished()) {
             return;
         }
@@ -117,7 +119,7 @@ impl Liveness {
     }
 
     pub(super) fn unwatch(&self, store: StoreId) {
-        if let Some((_, task)) = self.own.peers().remove(&store) {
+        if let Some((_, task)) = self.own.peers.lock().remove(&store) {
             task.abort();
         }
     }
@@ -125,19 +127,19 @@ impl Liveness {
     /// What `unwatch` does to a task that is running, and ends before it next yields.
     #[cfg(test)]
     pub(super) fn unwatch_without_abort(&self, store: StoreId) {
-        self.own.peers().remove(&store);
+        self.own.peers.lock().remove(&store);
     }
 
     #[cfg(test)]
     pub(super) fn known(&self) -> Vec<StoreId> {
-        self.own.peers().keys().copied().collect()
+        self.own.peers.lock().keys().copied().collect()
     }
 
     pub(super) fn stop(&self) {
-        for (_, (_, task)) in self.own.peers().drain() {
+        for (_, (_, task)) in self.own.peers.lock().drain() {
             task.abort();
         }
-        let server = self.server.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let server = self.server.lock().take();
         if let Some(server) = server {
             server.abort();
         }
@@ -149,12 +151,8 @@ impl Own {
         self.store.get().map(|store| name(*store, self.boot))
     }
 
-    fn peers(&self) -> MutexGuard<'_, HashMap<StoreId, (u64, AbortHandle)>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn is_watching(&self, store: StoreId, boot: u64) -> bool {
-        self.peers().get(&store).is_some_and(|(known, _)| *known == boot)
+        self.peers.lock().get(&store).is_some_and(|(known, _)| *known == boot)
     }
 
     /// Waits until a process of this name has a link: its watcher may be faster
@@ -165,7 +163,7 @@ impl Own {
             tokio::pin!(changed);
             // Registered before looking, so that no change is missed.
             changed.as_mut().enable();
-            if self.peers().iter().any(|(store, (boot, _))| name(*store, *boot) == wanted) {
+            if self.peers.lock().iter().any(|(store, (boot, _))| name(*store, *boot) == wanted) {
                 return;
             }
             changed.await;

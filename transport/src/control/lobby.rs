@@ -2,11 +2,9 @@
 //! many, and whoever comes when it is full takes the place of who came first: an honest
 //! node needs milliseconds, so that nodes get through however many strangers stall.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::VecDeque, sync::Arc};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::AbortHandle;
 
 /// Connections in their handshake, or before the proof of a join.
@@ -34,7 +32,7 @@ impl Lobby {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let mut guests = self.lock();
+        let mut guests = self.0.lock();
         let full = guests.waiting.len() >= PLACES;
         if full && let Some((_, oldest)) = guests.waiting.pop_front() {
             oldest.abort();
@@ -48,13 +46,9 @@ impl Lobby {
     }
 
     fn remove(&self, number: u64) -> bool {
-        let mut guests = self.lock();
+        let mut guests = self.0.lock();
         let at = guests.waiting.binary_search_by_key(&number, |(number, _)| *number);
         at.is_ok_and(|at| guests.waiting.remove(at).is_some())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Guests> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -98,7 +92,7 @@ mod tests {
         });
         assert!(late, "the first one had to go");
         assert_eq!(proved.await, Ok(true), "who proves itself in time stays");
-        let left: Vec<u64> = lobby.lock().waiting.iter().map(|(number, _)| *number).collect();
+        let left: Vec<u64> = lobby.0.lock().waiting.iter().map(|(number, _)| *number).collect();
         assert_eq!(left, places[1..], "all others wait on");
     }
 }

@@ -8,11 +8,12 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use job_types::{Incarnation, StoreId};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use quinn::Connection;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
@@ -31,7 +32,7 @@ pub(super) struct Session {
     queues: [Queue; 3],
     since: Instant,
     /// A link's slot, given back when its `Down` has been taken.
-    slot: std::sync::Mutex<Option<OwnedSemaphorePermit>>,
+    slot: parking_lot::Mutex<Option<OwnedSemaphorePermit>>,
 }
 
 pub(super) struct Sessions {
@@ -78,11 +79,11 @@ impl Sessions {
     }
 
     pub(super) fn get(&self, store: StoreId) -> Option<Arc<Session>> {
-        self.read().links.get(&store).cloned()
+        self.table.read().links.get(&store).cloned()
     }
 
     pub(super) fn peers(&self) -> Vec<Peer> {
-        self.read().links.values().map(|session| session.peer.clone()).collect()
+        self.table.read().links.values().map(|session| session.peer.clone()).collect()
     }
 
     /// Waits until a store has a link.
@@ -107,7 +108,7 @@ impl Sessions {
         arbiter: bool,
         linked: bool,
     ) -> Result<(Arc<Session>, [Drain; 3]), NotInstalled> {
-        let mut table = self.write();
+        let mut table = self.table.write();
         let existing = table.links.get(&peer.store).cloned();
         let mut ended = None;
         if let Some(existing) = &existing {
@@ -132,7 +133,7 @@ impl Sessions {
             connection,
             queues: [raft, control, bulk],
             since: Instant::now(),
-            slot: std::sync::Mutex::new(Some(slot)),
+            slot: parking_lot::Mutex::new(Some(slot)),
         });
         table.links.insert(peer.store, Arc::clone(&session));
         self.outbox.post(LinkEvent::Up { peer }, session.number, None);
@@ -143,7 +144,7 @@ impl Sessions {
 
     /// Ends a link, unless it has been replaced already.
     pub(super) fn remove(&self, session: &Session, reason: DownReason) {
-        let mut table = self.write();
+        let mut table = self.table.write();
         let current = table.links.get(&session.peer.store);
         if current.is_some_and(|current| current.number == session.number) {
             table.links.remove(&session.peer.store);
@@ -170,17 +171,9 @@ impl Sessions {
             _ => Code::Done,
         };
         code.close(&session.connection, &text);
-        let slot = session.slot.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let slot = session.slot.lock().take();
         let event = LinkEvent::Down { peer: session.peer.clone(), reason };
         self.outbox.post(event, session.number, slot);
-    }
-
-    fn read(&self) -> RwLockReadGuard<'_, Table> {
-        self.table.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, Table> {
-        self.table.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,27 +1,13 @@
 //! Decides when the core's storage tasks start. On a file system they start at once. A bucket
 //! bills every request, limits the writes to one object, and may hold requests up for minutes.
 
-use std::{
-    collections::VecDeque,
-    net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
-    thread,
-    time::Duration,
-};
+use std::{collections::VecDeque, net::SocketAddr, sync::Arc, thread, time::Duration};
 
+use parking_lot::Mutex;
 use dcp::Folder;
 use job::{NodeId, unstable::BUCKET_INTERVAL};
 
-use crate::{
-    agent::{
-        core::{AgentCore, io::Input},
-        folder::{
-            meeting,
-            storage::{SharedFolder, Task, TaskResult},
-        },
-    },
-    clock,
-};
+use crate::{agent::{core::{AgentCore, io::Input}, folder::{meeting, storage::{SharedFolder, Task, TaskResult}}}, clock};
 
 /// How often a follower with a lease reads a bucket's ledger. The follower cannot miss a newer era:
 /// the leader would find that era and stop renewing leases (LG-3).
@@ -121,7 +107,7 @@ impl StorageQueue {
         Box::new(move || {
             let mut result = Task::Look { from, peers_of: None }.run(&*folder);
             if !has_lease && let TaskResult::Looked { peers, .. } = &mut result {
-                peers.clone_from(&cache.lock().unwrap_or_else(PoisonError::into_inner).0);
+                peers.clone_from(&cache.lock().0);
             }
             Input::Storage(result)
         })
@@ -129,7 +115,7 @@ impl StorageQueue {
 
     /// Renews the listing on its own thread, so that no ledger read waits for its three requests.
     fn list_peers(&self, node: NodeId, now: Duration) {
-        let mut listing = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut listing = self.peers.lock();
         let (_, expires_at) = &mut *listing;
         if now < *expires_at {
             return;
@@ -138,7 +124,7 @@ impl StorageQueue {
         let cache = Arc::clone(&self.peers);
         let list = move || {
             let peers = folder.peers_of(&node);
-            *cache.lock().unwrap_or_else(PoisonError::into_inner) =
+            *cache.lock() =
                 (peers, clock::now() + PEERS_INTERVAL);
         };
         if thread::Builder::new().name("list peers".into()).spawn(list).is_ok() {

@@ -1,11 +1,8 @@
 //! Tests whether this node can write to its job's checkpoint folder (STORE-2). Blocking.
 
-use std::{
-    io::ErrorKind,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{io::ErrorKind, time::Duration};
 
+use parking_lot::Mutex;
 use dcp::Folder;
 use job::unstable::{BUCKET_INTERVAL, JobState};
 
@@ -69,7 +66,7 @@ pub fn probe(folder: &Folder, job: &JobState, checks_owner: bool) -> Result<(), 
 
 pub(crate) fn write(folder: &Folder) -> Result<(), dcp::Error> {
     let dir = sidecar::dir(folder);
-    let names = || NAMES.lock().unwrap_or_else(PoisonError::into_inner);
+    let names = || NAMES.lock();
     let now = clock::now();
     let reused = names().extract_if(.., |(_, free_at)| now >= *free_at).next();
     let name = reused.map_or_else(|| format!(".draft-{}", uuid::Uuid::new_v4()), |(name, _)| name);

@@ -1,20 +1,13 @@
 //! The world of the tests: members, their directories, and the links between.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::{collections::{BTreeMap, BTreeSet}, path::PathBuf, sync::Arc, time::{Duration, Instant}};
 
-use job::JobId;
-use job::replicated::StateMachine;
-use job::voters::Change;
+use parking_lot::Mutex;
+use job::{JobId, replicated::StateMachine, voters::Change};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 
-use crate::control_group::{
-    AppliedReceiver, ChangeError, ControlGroup, Founding, Handle, Options, Outbound, Role, Status,
-    Store,
-};
+use crate::control_group::{AppliedReceiver, ChangeError, ControlGroup, Founding, Handle, Options, Outbound, Role, Status, Store};
 
 /// A state that shows every lost, doubled and reordered command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,10 +112,10 @@ impl Cluster {
             ControlGroup::start::<Journal>(self.options.clone(), store, founding, outbound)
                 .expect("the member starts");
         let (from, net) = (handle.id(), Arc::clone(&self.net));
-        lock(&net).handles.insert(from, handle);
+        net.lock().handles.insert(from, handle);
         tokio::spawn(async move {
             while let Some(Outbound { to, bytes, snapshot }) = messages.recv().await {
-                let net = lock(&net);
+                let net = net.lock();
                 // What a killed member had not yet sent dies with it.
                 let open = !net.cut.contains(&(from, to)) && net.handles.contains_key(&from);
                 let sent = match net.handles.get(&to) {
@@ -138,7 +131,7 @@ impl Cluster {
     }
 
     pub(super) fn handle(&self, id: u64) -> Handle<Journal> {
-        lock(&self.net).handles[&id].clone()
+        self.net.lock().handles[&id].clone()
     }
 
     pub(super) fn dir(&self, id: u64) -> PathBuf {
@@ -147,7 +140,7 @@ impl Cluster {
 
     /// The process of a member dies: no farewell to anybody.
     pub(super) async fn kill(&self, id: u64) {
-        let handle = lock(&self.net).handles.remove(&id).expect("it runs");
+        let handle = self.net.lock().handles.remove(&id).expect("it runs");
         handle.stop().await;
     }
 
@@ -160,20 +153,20 @@ impl Cluster {
 
     /// Loses everything between the two sides.
     pub(super) fn part(&self, one: &[u64], other: &[u64]) {
-        let mut net = lock(&self.net);
+        let mut net = self.net.lock();
         for (&a, &b) in one.iter().flat_map(|a| other.iter().map(move |b| (a, b))) {
             net.cut.extend([(a, b), (b, a)]);
         }
     }
 
     pub(super) fn heal(&self) {
-        lock(&self.net).cut.clear();
+        self.net.lock().cut.clear();
     }
 
     /// Waits for a leader that some majority follows.
     pub(super) async fn leader(&self) -> Handle<Journal> {
         let found = until(|| {
-            let net = lock(&self.net);
+            let net = self.net.lock();
             let statuses: Vec<Status> =
                 net.handles.values().map(|h| h.status().borrow().clone()).collect();
             let leader = statuses.iter().filter(|s| s.role == Role::Leader);
@@ -222,6 +215,3 @@ pub(super) async fn until<T>(mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-fn lock(net: &Mutex<Net>) -> std::sync::MutexGuard<'_, Net> {
-    net.lock().unwrap_or_else(PoisonError::into_inner)
-}

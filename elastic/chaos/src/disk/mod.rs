@@ -10,7 +10,7 @@ use std::{
     fs, io,
     path::PathBuf,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicU64, Ordering::Relaxed},
         mpsc,
     },
@@ -18,6 +18,7 @@ use std::{
 };
 
 use nix::libc::{self, c_long};
+use parking_lot::{Mutex, MutexGuard};
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     io::Errno,
@@ -106,7 +107,7 @@ impl Disk {
     }
 
     fn outages(&self) -> MutexGuard<'_, Vec<Weak<Outage>>> {
-        self.outages.lock().unwrap_or_else(PoisonError::into_inner)
+        self.outages.lock()
     }
 
     fn outage_for(&self, call: &libc::seccomp_notif) -> Option<Arc<Outage>> {

@@ -5,9 +5,10 @@ use std::{
     collections::HashMap,
     net::{SocketAddr, TcpStream},
     path::Path,
-    sync::{Mutex, PoisonError},
     time::Instant,
 };
+
+use parking_lot::Mutex;
 
 use crate::{Process, Role, nodes::node_index, processes};
 
@@ -26,7 +27,7 @@ impl Owners {
     pub(super) fn of(&self, folder: &Path, stream: &TcpStream) -> Option<usize> {
         let accepted = Instant::now();
         let ends = [stream.peer_addr().ok()?, stream.local_addr().ok()?];
-        let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.0.lock();
         latest.take_if(|(began, _)| *began < accepted);
         latest.get_or_insert_with(|| (Instant::now(), scan(folder))).1.get(&ends).copied()
     }

@@ -1,11 +1,9 @@
 //! What happens to traffic from one node to another, and the waiting for it to
 //! change.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Condvar, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 /// Which connections of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,26 +62,26 @@ pub(super) struct Rules {
 
 impl Rules {
     pub(super) fn set(&self, plane: Plane, from: usize, to: usize, condition: Condition) {
-        self.lock().0.insert((plane, from, to), condition);
+        self.table.lock().0.insert((plane, from, to), condition);
         self.changed.notify_all();
     }
 
     pub(super) fn clear(&self) {
-        self.lock().0.clear();
+        self.table.lock().0.clear();
         self.changed.notify_all();
     }
 
     pub(super) fn close(&self) {
-        self.lock().1 = true;
+        self.table.lock().1 = true;
         self.changed.notify_all();
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        self.lock().1
+        self.table.lock().1
     }
 
     pub(super) fn of(&self, plane: Plane, from: usize, to: usize) -> Condition {
-        self.lock().0.get(&(plane, from, to)).copied().unwrap_or(Condition::FINE)
+        self.table.lock().0.get(&(plane, from, to)).copied().unwrap_or(Condition::FINE)
     }
 
     /// Waits until `passes` holds of the condition; `None` when the network is gone.
@@ -94,7 +92,7 @@ impl Rules {
         to: Option<usize>,
         passes: impl Fn(&Condition) -> bool,
     ) -> Option<Condition> {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         loop {
             if table.1 {
                 return None;
@@ -105,11 +103,7 @@ impl Rules {
             if passes(&found) {
                 return Some(found);
             }
-            table = self.changed.wait(table).unwrap_or_else(PoisonError::into_inner);
+            self.changed.wait(&mut table);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, (BTreeMap<Direction, Condition>, bool)> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

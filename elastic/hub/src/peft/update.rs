@@ -1,15 +1,13 @@
 //! Applies a PEFT adapter to a region of one tensor. A `[u8; 4]` is a little-endian float32.
 
-use std::{
-    ops::Range,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{ops::Range, sync::Arc};
 
 use dcp::{
     Dtype, Region,
     convert::{Error, Source, Tensor},
     load::convert::convert,
 };
+use parking_lot::Mutex;
 
 use crate::merged::{Read, add_product};
 
@@ -164,7 +162,7 @@ impl LowRank {
 
     fn dora_scales(&self, dora: &Dora, inputs: &Inputs, expert: u64) -> Result<Arc<[f32]>, Error> {
         // Do not hold the lock during the pass: rayon may run another read on this thread.
-        let cache = || dora.scales.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = || dora.scales.lock();
         if let Some(scales) = cache().clone() {
             return Ok(scales);
         }

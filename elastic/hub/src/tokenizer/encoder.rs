@@ -5,8 +5,7 @@
 //! can be tokenized separately, and a cache hit skips the regex and the offset tracking, which cost
 //! more than BPE. Other tokenizers get each text whole.
 
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::{Error, Tokenizer};
@@ -52,7 +51,7 @@ impl<'a> Encoder<'a> {
             ids.extend(self.tokenizer.encode_one(text)?);
             return Ok(());
         };
-        let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = cache.lock();
         let slots = (SLOTS / self.caches.len()).min(MAX_SLOTS_PER_THREAD);
         cache.resize(slots, Slot::default());
         let ends = memchr::memchr_iter(b' ', text.as_bytes())

@@ -25,7 +25,7 @@ use std::{
     hash::{DefaultHasher, Hash, Hasher},
     num::NonZeroU64,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError, atomic::AtomicU64},
+    sync::atomic::AtomicU64,
 };
 
 use anyhow::Context;
@@ -45,6 +45,7 @@ use datasets::{
 };
 use hub::tokenizer::{Tokenizer, verbatim};
 use job::tokens::{Dataset, Source, digest};
+use parking_lot::Mutex;
 use rayon::prelude::*;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
@@ -278,7 +279,7 @@ pub fn report(folder: &Path) {
 
 /// Returns true on the first call for a folder.
 fn mark_reported(folder: &Path) -> bool {
-    REPORTED.lock().unwrap_or_else(PoisonError::into_inner).insert(folder.to_owned())
+    REPORTED.lock().insert(folder.to_owned())
 }
 
 struct Builder<'a> {

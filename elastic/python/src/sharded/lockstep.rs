@@ -12,12 +12,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Instant,
 };
 
 use actors::worker::Monitor;
 use job::scatter::Route;
+use parking_lot::{Mutex, MutexGuard};
 use pyo3::prelude::*;
 use serde::{Deserialize, Serialize};
 use shards::{
@@ -198,7 +199,7 @@ impl Collectives {
 
     /// Whoever holds this lock may take the GIL, so nobody waits for it with the GIL.
     pub(super) fn lock(&self) -> MutexGuard<'_, Option<Lockstep>> {
-        self.lockstep.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lockstep.lock()
     }
 
     /// Runs [`Self::with_round`] on the device thread, which launches all of NCCL's operations, and

@@ -2,12 +2,12 @@
 
 use std::{
     io::IsTerminal,
-    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
 use common::print::bytes;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use parking_lot::Mutex;
 
 use crate::console;
 
@@ -63,7 +63,7 @@ impl Lines {
     }
 
     fn due(&self, done: u64, total: u64, now: Instant) -> Option<String> {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         (now.duration_since(*last) >= INTERVAL).then(|| {
             *last = now;
             format!("elastic: {}: {} of {}", self.what, bytes(done), bytes(total))

@@ -5,7 +5,6 @@ use std::{
     collections::BTreeMap,
     io::ErrorKind,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
 };
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -17,13 +16,13 @@ use config::{
 };
 use datasets::{Corpus, Split, TokenFile, mixture};
 use job::tokens::{self, Header, TOKENIZER_FILE};
+use parking_lot::Mutex;
 use prepare::{
     cache,
     examples::{self, Counts, Leeway},
 };
 
-use super::reader::Choice;
-use super::{batch, epochs::last_step, fitted, schedule};
+use super::{batch, epochs::last_step, fitted, reader::Choice, schedule};
 use crate::{command::ExitError, console, exit::Exit, launch::role, tokenizer::Tokenizer};
 
 /// Prepares the data, and sets the keys that follow from it. `standalone` is that flag's value.
@@ -424,7 +423,7 @@ pub(super) fn digest(config: &Config) -> Option<String> {
 /// Opens the data once, so that the agent does not wait for a bucket when it asks for the digest.
 pub(super) fn open(config: &Config) -> Result<Corpus, datasets::Error> {
     static OPENED: Mutex<BTreeMap<(String, bool), Corpus>> = Mutex::new(BTreeMap::new());
-    let mut opened = OPENED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut opened = OPENED.lock();
     let key = (config.training.dataset_path.clone(), config.validation.enable);
     if let Some(corpus) = opened.get(&key) {
         return Ok(corpus.clone());

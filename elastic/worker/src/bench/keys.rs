@@ -1,9 +1,9 @@
 //! Tells the user which of the given configuration keys a benchmark ignores.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 
 use config::Resolved;
+use parking_lot::Mutex;
 
 /// The keys that a benchmark uses, as space-separated prefixes. The last prefix that matches a key
 /// decides. A prefix that starts with `!` excludes the key.
@@ -28,7 +28,7 @@ pub(super) fn unused(resolved: &Resolved, uses: Uses) -> Vec<&str> {
 /// Prints the configuration's own notes and the `unused` keys, each once in this process.
 pub(super) fn note(resolved: &Resolved, mut unused: Vec<&str>) {
     static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let mut printed = PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut printed = PRINTED.lock();
     let mut is_new = |text: &str| printed.insert(text.to_owned());
     for note in resolved.notes.iter().filter(|note| is_new(note)) {
         eprintln!("elastic: note: {note}");

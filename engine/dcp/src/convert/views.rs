@@ -1,10 +1,16 @@
 //! Lazy views that stack, slice or transpose the matrices of a state dict ([`Source`]).
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
 
-use super::reader::{Read, plain, read_bytes};
-use super::{Error, Object, Reader, Source, Tensor};
+use parking_lot::Mutex;
+
+use super::{
+    Error, Object, Reader, Source, Tensor,
+    reader::{Read, plain, read_bytes},
+};
 use crate::{Dtype, Region, value::Value};
 
 /// The size of the cache: a transposed view has at most two matrices side by side, gate and up.
@@ -137,7 +143,7 @@ impl Table {
             return matrix.read(read, at, size);
         }
         let slot = self.slot(matrix);
-        let whole = match &mut *slot.lock().unwrap_or_else(PoisonError::into_inner) {
+        let whole = match &mut *slot.lock() {
             Some(whole) => Arc::clone(whole),
             empty => {
                 Arc::clone(empty.insert(matrix.read(read, [0, 0], matrix.stored_shape())?.into()))
@@ -159,7 +165,7 @@ impl Table {
 
     /// Returns a matrix's cache slot. Evicts older slots unless a thread is using them.
     fn slot(&self, matrix: &Matrix) -> Arc<Slot> {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         if let Some((_, slot)) = cache.iter().find(|(known, _)| known == matrix) {
             return Arc::clone(slot);
         }

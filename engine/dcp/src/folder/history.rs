@@ -2,13 +2,19 @@
 //! (`seq`). So starts and saves do not slow down as the job ages, and old records may be deleted
 //! (LG-4). A *note* is JSON that a caller attached to a record.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
+use parking_lot::MutexGuard;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::ledger::{self, Entry};
-use super::{Error, Folder, Record, live, next_seq, salvage, snapshot};
+use super::{
+    Error, Folder, Record,
+    ledger::{self, Entry},
+    live, next_seq, salvage, snapshot,
+};
 use crate::digest::Digest;
 
 /// Records of retired checkpoints are kept while they are among this many latest records.
@@ -53,7 +59,7 @@ impl Folder {
         let new = self.records_since(seq)?;
         // Do not wait for the lock: a save holds it for as long as the storage stalls.
         let is_due = new.is_empty()
-            && self.cache.try_lock().is_ok_and(|mut cache| {
+            && self.cache.try_lock().is_some_and(|mut cache| {
                 cache.polls = (cache.polls + 1) % POLLS;
                 cache.polls == 0
             });
@@ -116,7 +122,7 @@ impl Folder {
         }
         ledger::append(&self.ledger, seq, entry)?;
         // This process may have been paused while the number was used and its record deleted.
-        let mut cache = self.lock();
+        let mut cache = self.cache.lock();
         let listed = snapshot::list(&self.snapshots)?;
         let is_current =
             matches!(&cache.base, Some(Base::Snapshot(name)) if listed.last() == Some(name));
@@ -160,14 +166,10 @@ impl Folder {
         Ok(())
     }
 
-    fn lock(&self) -> MutexGuard<'_, Cache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Locks the cache, and refreshes it unless it holds a bucket's snapshot. A file system is
     /// always read again: that is cheap, and it may have been unmounted.
     fn cached(&self) -> Result<MutexGuard<'_, Cache>, Error> {
-        let mut cache = self.lock();
+        let mut cache = self.cache.lock();
         if !self.is_bucket() || !matches!(cache.base, Some(Base::Snapshot(_))) {
             self.refresh(&mut cache)?;
         }
@@ -175,7 +177,7 @@ impl Folder {
     }
 
     fn refreshed(&self) -> Result<MutexGuard<'_, Cache>, Error> {
-        let mut cache = self.lock();
+        let mut cache = self.cache.lock();
         self.refresh(&mut cache)?;
         Ok(cache)
     }

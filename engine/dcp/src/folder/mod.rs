@@ -48,18 +48,22 @@ mod retire;
 mod salvage;
 mod snapshot;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    path::{Path, PathBuf},
+};
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use uuid::Uuid;
 
-use crate::checkpoint::Checkpoint;
-use crate::digest::{Digest, check_sizes};
-use crate::storage::{Dir, is_url};
-use crate::threads::in_parallel;
+use crate::{
+    checkpoint::Checkpoint,
+    digest::{Digest, check_sizes},
+    storage::{Dir, is_url},
+    threads::in_parallel,
+};
 use ledger::Entry;
 
 pub use error::Error;
@@ -473,9 +477,9 @@ impl Folder {
         Ok(true)
     }
 
-    fn verified(&self) -> std::sync::MutexGuard<'_, BTreeSet<u64>> {
+    fn verified(&self) -> parking_lot::MutexGuard<'_, BTreeSet<u64>> {
         // The set stays true whatever a panicking thread did.
-        self.verified.lock().unwrap_or_else(PoisonError::into_inner)
+        self.verified.lock()
     }
 }
 

@@ -5,17 +5,24 @@
 //! anyway, and the rest of the file is read for the digest alone. Trainers open checkpoints
 //! themselves, so the files to hash are registered process-wide.
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
-use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::{
+    borrow::Cow,
+    collections::BTreeMap,
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use parking_lot::Mutex;
 
 use super::prefetch::MAX_BATCH_BYTES;
-use crate::digest::{Digester, FileDigest, read_pieces};
-use crate::error::Error;
-use crate::storage::{Dir, Object};
-use crate::threads::lock;
+use crate::{
+    digest::{Digester, FileDigest, read_pieces},
+    error::Error,
+    storage::{Dir, Object},
+};
 
 /// The reads of a batch may end in any order, and all be of one file. So a gap is filled only once
 /// more bytes than this wait in all of a rank's files, and only in a file that has more than its part.
@@ -72,7 +79,7 @@ impl LoadCheck {
         };
         let index = if rank == 0 { &index[..] } else { &[] };
         let share = Vec::from_iter(index.iter().chain(share).map(file).map(Arc::new));
-        lock(&FILES).extend(share.iter().cloned());
+        FILES.lock().extend(share.iter().cloned());
         Self(share)
     }
 
@@ -90,7 +97,7 @@ impl LoadCheck {
             if object.len() != *bytes {
                 return Err(Error::FileSize { path, stored: *bytes, found: object.len() });
             }
-            let mut hashed = lock(&file.hashed);
+            let mut hashed = file.hashed.lock();
             while hashed.end < *bytes {
                 file.fill_gap(&*object, &mut hashed).map_err(failed)?;
             }
@@ -104,7 +111,7 @@ impl LoadCheck {
 
 impl Drop for LoadCheck {
     fn drop(&mut self) {
-        lock(&FILES).retain(|file| !self.0.iter().any(|own| Arc::ptr_eq(own, file)));
+        FILES.lock().retain(|file| !self.0.iter().any(|own| Arc::ptr_eq(own, file)));
     }
 }
 
@@ -112,7 +119,7 @@ impl Drop for LoadCheck {
 pub(crate) fn open(dir: &Dir, name: &str) -> Result<Arc<dyn Object>, Error> {
     let (object, path) = (dir.open(name)?, dir.path_of(name));
     let is_it = |file: &&Arc<File>| file.dir.path_of(&file.committed.name) == path;
-    Ok(match lock(&FILES).iter().find(is_it) {
+    Ok(match FILES.lock().iter().find(is_it) {
         Some(file) => Arc::new(Hashing { object, file: Arc::clone(file) }),
         None => object.into(),
     })
@@ -179,9 +186,9 @@ impl Object for Hashing {
     fn read_at(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
         self.object.read_at(at, into)?;
         // Copied without the lock, which the other reads of the file need.
-        let must_wait = at > lock(&self.file.hashed).end;
+        let must_wait = at > self.file.hashed.lock().end;
         let bytes = if must_wait { Cow::Owned(into.to_vec()) } else { Cow::Borrowed(&*into) };
-        let mut hashed = lock(&self.file.hashed);
+        let mut hashed = self.file.hashed.lock();
         hashed.add(at, bytes);
         while hashed.waiting_bytes > self.file.max_waiting
             && hashed.all_waiting.load(Ordering::Relaxed) > MAX_WAITING

@@ -1,16 +1,22 @@
 //! What a target needs of which shards, and how its memory is shared out.
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
-use super::copy::{Job, Source};
-use super::session::Session;
-use super::{check_fits, convert};
-use crate::checkpoint::Checkpoint;
-use crate::dtype::Dtype;
-use crate::error::Error;
-use crate::index::{Chunk, TensorEntry};
-use crate::item::Item;
-use crate::region::{Layout, Region, reach, strides};
+use parking_lot::{Mutex, MutexGuard};
+
+use super::{
+    check_fits, convert,
+    copy::{Job, Source},
+    session::Session,
+};
+use crate::{
+    checkpoint::Checkpoint,
+    dtype::Dtype,
+    error::Error,
+    index::{Chunk, TensorEntry},
+    item::Item,
+    region::{Layout, Region, reach, strides},
+};
 
 /// Bytes of a band: several for each core, and long reads.
 const BAND: u64 = 4 << 20;
@@ -163,7 +169,7 @@ impl Part<'_> {
     /// Finds the elements in these, once.
     pub(super) fn locate(&self, checkpoint: &Checkpoint, item: &Item) -> Result<&Source, Error> {
         // Other threads wait for the result, and make no requests of their own.
-        let _alone = self.reading.pieces();
+        let _alone = self.reading.pieces.lock();
         if let Some(source) = self.source() {
             return Ok(source);
         }
@@ -180,13 +186,13 @@ impl Part<'_> {
 
     /// Notes what was read.
     pub(super) fn note(&self, at: u64, bytes: u64, crc: u32) {
-        self.reading.pieces().push((at, bytes, crc));
+        self.reading.pieces.lock().push((at, bytes, crc));
     }
 
     /// Compares the CRC-32 if the pieces that were read cover the shard, and says whether they do.
     pub(super) fn check(&self, checkpoint: &Checkpoint) -> Result<bool, Error> {
         let Some(source) = self.source() else { return Ok(false) };
-        let mut pieces = self.reading.pieces();
+        let mut pieces = self.reading.pieces.lock();
         pieces.sort();
         let (mut crc, mut end) = (crc32fast::Hasher::new(), 0);
         if pieces.iter().map(|piece| piece.1).sum::<u64>() >= source.bytes() {
@@ -208,9 +214,5 @@ impl Part<'_> {
 impl Reading {
     pub(super) fn source(&self) -> Option<&Source> {
         self.source.get()
-    }
-
-    fn pieces(&self) -> MutexGuard<'_, Vec<(u64, u64, u32)>> {
-        self.pieces.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -3,15 +3,16 @@
 //! Prefetched ranges are kept in the [`Checkpoint`]. A read still parses and verifies them, and
 //! goes to the bucket for any bytes that were not fetched.
 
-use std::collections::HashSet;
-use std::sync::{Arc, PoisonError};
+use std::{collections::HashSet, sync::Arc};
 
-use crate::checkpoint::Checkpoint;
-use crate::error::Error;
-use crate::index::Form;
-use crate::item::EDGE;
-use crate::region::{Layout, Region};
-use crate::threads::look_up;
+use crate::{
+    checkpoint::Checkpoint,
+    error::Error,
+    index::Form,
+    item::EDGE,
+    region::{Layout, Region},
+    threads::look_up,
+};
 
 pub(super) const MAX_BATCH_BYTES: u64 = 128 << 20;
 const MAX_BATCH_READS: usize = 1024;
@@ -100,7 +101,7 @@ impl<'a> Prefetch<'a> {
     }
 
     fn set_batch(&self, batch: Vec<Arc<Fetched>>) {
-        *self.checkpoint.fetched.lock().unwrap_or_else(PoisonError::into_inner) = batch;
+        *self.checkpoint.fetched.lock() = batch;
     }
 }
 

@@ -2,16 +2,24 @@
 //! pieces is located once, and its CRC-32 is combined from the pieces' CRCs without a second read.
 //! To *locate* a shard is to parse the archive around it, which tells where its elements are.
 
-use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 
-use super::Target;
-use super::plan::{Part, Reading};
-use crate::checkpoint::Checkpoint;
-use crate::error::Error;
-use crate::index::{Chunk, Form, Place};
-use crate::region::Region;
-use crate::threads::in_parallel;
+use parking_lot::{Mutex, MutexGuard};
+
+use super::{
+    Target,
+    plan::{Part, Reading},
+};
+use crate::{
+    checkpoint::Checkpoint,
+    error::Error,
+    index::{Chunk, Form, Place},
+    region::Region,
+    threads::in_parallel,
+};
 
 /// Concurrent requests to a bucket within one load, whose region may span many small shards.
 const REQUESTS: usize = 4;
@@ -63,7 +71,7 @@ impl<'a> Session<'a> {
 
     /// Returns a shard's location and CRCs so far. `None` if it is verified, or raw and has no CRC.
     pub(super) fn reading(&self, fqn: &str, chunk: &Chunk, bytes: u64) -> Option<Arc<Reading>> {
-        let mut shards = self.shards();
+        let mut shards = self.shards.lock();
         if chunk.place.form == Form::Raw || shards.checked.contains(&key(chunk)) {
             return None;
         }
@@ -74,7 +82,7 @@ impl<'a> Session<'a> {
 
     /// Marks a shard as verified.
     pub(super) fn close(&self, part: &Part<'_>) {
-        let mut shards = self.shards();
+        let mut shards = self.shards.lock();
         shards.partial.remove(&key(part.chunk));
         shards.checked.insert(key(part.chunk));
     }
@@ -82,17 +90,13 @@ impl<'a> Session<'a> {
     /// Verifies the partly read shards by reading them in full. Skips those never located.
     pub(crate) fn check_rest(&self) -> Result<(), Error> {
         let checkpoint = self.checkpoint;
-        let partial = std::mem::take(&mut self.shards().partial);
+        let partial = std::mem::take(&mut self.shards.lock().partial);
         in_parallel(checkpoint.threads(), partial.into_values().collect(), |shard| {
             let PartlyRead { fqn, place, bytes, reading } = shard;
             let Some(source) = reading.source() else { return Ok(()) };
             let item = checkpoint.item(&fqn, place, bytes)?;
             source.read_through(&item).map_err(|why| checkpoint.bad_slice(&fqn, place, why))
         })
-    }
-
-    fn shards(&self) -> MutexGuard<'_, Shards> {
-        self.shards.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,12 +3,11 @@
 
 use std::{
     path::Path,
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicU32, Ordering},
-    },
+    sync::atomic::{AtomicU32, Ordering},
     time::Duration,
 };
+
+use parking_lot::Mutex;
 
 pub(crate) const CANCELLED_SAVE: &str = "the save was cancelled";
 const POLL: Duration = Duration::from_millis(100);
@@ -28,11 +27,11 @@ pub(super) fn set_unwritten(bytes: usize, total: usize) {
 /// Makes the writes into the staging folder of this name fail, and ends their requests to a bucket.
 /// Only the latest call counts.
 pub fn cancel_write(stage_name: String) {
-    *CANCELLED.lock().unwrap_or_else(PoisonError::into_inner) = Some(stage_name);
+    *CANCELLED.lock() = Some(stage_name);
 }
 
 pub(crate) fn is_cancelled(stage: &Path) -> bool {
-    let cancelled = CANCELLED.lock().unwrap_or_else(PoisonError::into_inner);
+    let cancelled = CANCELLED.lock();
     cancelled.as_ref().is_some_and(|name| stage.ends_with(crate::folder::stage_key(name)))
 }
 

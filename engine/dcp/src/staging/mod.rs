@@ -41,14 +41,21 @@ pub(crate) mod cancel;
 mod pool;
 mod snapshot;
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Mutex, PoisonError};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::{
+    sync::{
+        atomic::{AtomicU64, Ordering},
+        mpsc::{Receiver, SyncSender, sync_channel},
+    },
+    thread::JoinHandle,
+    time::{Duration, Instant},
+};
 
-use crate::storage::Dir;
-use crate::writer::{ShardIndex, save_watched};
+use parking_lot::Mutex;
+
+use crate::{
+    storage::Dir,
+    writer::{ShardIndex, save_watched},
+};
 
 pub use pool::Buffers;
 pub use snapshot::Snapshot;
@@ -242,7 +249,7 @@ impl Drop for Stager {
 fn serve(queue: &Receiver<Job>, threads: usize, told: impl FnMut(Event) + Send) {
     // Several writing threads tell their progress.
     let told = Mutex::new(told);
-    let tell = |event| (told.lock().unwrap_or_else(PoisonError::into_inner))(event);
+    let tell = |event| (told.lock())(event);
     for Job { save, snapshot, stage, rank } in queue {
         let started = Instant::now();
         let total = snapshot.bytes();

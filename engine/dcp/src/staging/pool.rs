@@ -1,9 +1,10 @@
 //! Memory that is taken once: the first save is as fast as the others, and no
 //! save can fail for want of memory.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use memmap2::{MmapMut, MmapOptions};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::{Error, Policy, Snapshot};
 
@@ -34,7 +35,8 @@ impl Buffers {
         mut pin: impl FnMut(&mut [u8]) -> std::io::Result<Guard>,
     ) -> Result<Self, Error> {
         let mut pool = Pool::new(count, bytes, false)?;
-        let guards: Result<Vec<_>, _> = pool.free().iter_mut().map(|buffer| pin(buffer)).collect();
+        let guards: Result<Vec<_>, _> =
+            pool.free.lock().iter_mut().map(|buffer| pin(buffer)).collect();
         let guards = guards.map_err(|source| Error::Memory { bytes, source })?;
         pool._pins = Some(Mutex::new(Box::new(guards)));
         Ok(Self(Arc::new(pool)))
@@ -56,8 +58,7 @@ impl Buffers {
 
     /// Waits until all are free.
     pub(super) fn wait_all(&self) {
-        let waited = self.0.returned.wait_while(self.0.free(), |free| free.len() < self.0.count);
-        drop(waited.unwrap_or_else(PoisonError::into_inner));
+        self.0.returned.wait_while(&mut self.0.free.lock(), |free| free.len() < self.0.count);
     }
 }
 
@@ -91,21 +92,15 @@ impl Pool {
 
     /// A free buffer, when there is one or `wait` says to wait for it.
     fn take(&self, wait: bool) -> Option<MmapMut> {
-        let mut free = self.free();
+        let mut free = self.free.lock();
         if wait {
-            let waited = self.returned.wait_while(free, |free| free.is_empty());
-            free = waited.unwrap_or_else(PoisonError::into_inner);
+            self.returned.wait_while(&mut free, |free| free.is_empty());
         }
         free.pop()
     }
 
     pub(super) fn put(&self, buffer: MmapMut) {
-        self.free().push(buffer);
+        self.free.lock().push(buffer);
         self.returned.notify_all();
-    }
-
-    fn free(&self) -> MutexGuard<'_, Vec<MmapMut>> {
-        // A list of buffers stays true whatever a panicking thread did.
-        self.free.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

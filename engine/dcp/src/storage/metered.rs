@@ -1,13 +1,19 @@
 //! A local folder that is read as a bucket would be, and counts the requests. For benchmarks.
 
-use std::fs::File;
-use std::io;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{
+    fs::File,
+    io,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
-use super::remote::{REQUEST_COST, REQUESTS};
-use super::{Dir, Local, Object, Storage, Upload};
+use parking_lot::{Mutex, MutexGuard};
+
+use super::{
+    Dir, Local, Object, Storage, Upload,
+    remote::{REQUEST_COST, REQUESTS},
+};
 
 /// What was read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,17 +48,13 @@ impl Metered {
     /// The traffic since the previous call.
     #[must_use]
     pub fn take(&self) -> Traffic {
-        std::mem::take(&mut self.traffic())
+        std::mem::take(&mut self.traffic.lock())
     }
 
     fn count_request(&self, bytes: usize) {
-        let mut traffic = self.traffic();
+        let mut traffic = self.traffic.lock();
         traffic.requests += 1;
         traffic.bytes += bytes as u64;
-    }
-
-    fn traffic(&self) -> MutexGuard<'_, Traffic> {
-        self.traffic.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

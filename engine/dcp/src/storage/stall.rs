@@ -1,7 +1,8 @@
 //! Tells a read that hangs from a process that is busy with something else.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 static READS: Mutex<Reads> = Mutex::new(Reads { in_flight: 0, moved_at: None });
 
@@ -43,5 +44,5 @@ pub(super) fn note_received() {
 }
 
 fn reads() -> MutexGuard<'static, Reads> {
-    READS.lock().unwrap_or_else(PoisonError::into_inner)
+    READS.lock()
 }

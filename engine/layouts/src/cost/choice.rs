@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
-use super::{Costs, Model, PER_GBIT, Speeds, USABLE_HOST, lock};
+use super::{Costs, Model, PER_GBIT, Speeds, USABLE_HOST};
 use crate::{estimate::Rates, mesh::Mesh};
 
 /// Estimates that differ by less than this share count as equal.
@@ -60,7 +60,7 @@ impl Costs {
         // Idle GPUs are paid for, so `auto` gives up no safety for them.
         let best =
             self.best(all, *ranks.start(), given, /* keeps_tolerance */ self.model.auto);
-        if let Some(search) = lock(&self.deferred).as_mut().and_then(|it| it.search.as_mut()) {
+        if let Some(search) = self.deferred.lock().as_mut().and_then(|it| it.search.as_mut()) {
             search.choice = Some((ranks, *given));
         }
         Some(best)

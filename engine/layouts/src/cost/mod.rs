@@ -18,12 +18,10 @@ mod search;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use job_types::NodeId;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
@@ -244,7 +242,7 @@ impl Costs {
         let Model { auto, auto_recompute, ref run, max_round, .. } = self.model;
         let settings = ([auto, auto_recompute, run.bfloat16_sums], max_round, self.micro_batches);
         let key = (mesh.shape(), sizes.clone(), settings);
-        if let Some(price) = lock(&self.prices).get(&key) {
+        if let Some(price) = self.prices.lock().get(&key) {
             return Arc::clone(price);
         }
         if self.defers && mesh.ranks() > search::MAX_INLINE_RANKS {
@@ -257,16 +255,12 @@ impl Costs {
             nodes.iter_mut().zip(sizes).for_each(|(node, ranks)| node.ranks = ranks);
             self.evaluate_in_order(mesh, &nodes)
         };
-        Arc::clone(lock(&self.prices).entry(key).or_insert(Arc::new(price)))
+        Arc::clone(self.prices.lock().entry(key).or_insert(Arc::new(price)))
     }
 
     fn micro_batches_on(&self, mesh: Mesh) -> u32 {
         self.micro_batches.unwrap_or(self.parallel.micro_batches(mesh))
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Useful over available node time. Each of the `steps` that were not rolled back is worth the

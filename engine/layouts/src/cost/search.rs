@@ -9,7 +9,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use super::{Conditions, Costs, Evaluation, MAX_CACHED, lock};
+use super::{Conditions, Costs, Evaluation, MAX_CACHED};
 use crate::mesh::Mesh;
 
 /// Meshes up to this size are evaluated inline: a whole choice takes a few milliseconds.
@@ -47,21 +47,21 @@ impl Costs {
     /// Whether a price was missing. If so, all answers are meaningless until [`Self::poll_search`].
     #[must_use]
     pub fn awaits_search(&self) -> bool {
-        lock(&self.deferred).is_some()
+        self.deferred.lock().is_some()
     }
 
     /// Returns the awaited search, once.
     #[must_use]
     pub fn take_search(&self) -> Option<Search> {
-        lock(&self.deferred).as_mut()?.search.take()
+        self.deferred.lock().as_mut()?.search.take()
     }
 
     /// Call before each decision. Ends a finished search and bounds the cache, sparing new results.
     pub fn poll_search(&self) {
-        if !self.awaits_search() && lock(&self.prices).len() >= MAX_CACHED {
-            lock(&self.prices).clear();
+        if !self.awaits_search() && self.prices.lock().len() >= MAX_CACHED {
+            self.prices.lock().clear();
         }
-        lock(&self.deferred).take_if(|deferred| deferred.is_done.get().is_some());
+        self.deferred.lock().take_if(|deferred| deferred.is_done.get().is_some());
     }
 
     /// Records a miss, and returns the price of a single pipeline as a placeholder.
@@ -74,6 +74,6 @@ impl Costs {
                 Search { costs, price: (mesh, sizes), choice: None, is_done: Arc::default() };
             Deferred { is_done: Arc::clone(&search.is_done), search: Some(search), placeholder }
         };
-        Arc::clone(&lock(&self.deferred).get_or_insert_with(first_miss).placeholder)
+        Arc::clone(&self.deferred.lock().get_or_insert_with(first_miss).placeholder)
     }
 }

@@ -201,7 +201,7 @@ fn deferring_costs_evaluate_no_large_mesh_and_choose_the_same_after_one_search()
     let deferring = Costs { defers: true, ..costs(llama(), 75, 512) };
     let _ = deferring.choose(72..=248, &given);
     assert!(deferring.awaits_search());
-    assert_eq!(lock(&deferring.prices).len(), 0);
+    assert_eq!(deferring.prices.lock().len(), 0);
 
     let search = deferring.take_search().unwrap();
     assert!(deferring.take_search().is_none());

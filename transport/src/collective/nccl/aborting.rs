@@ -8,18 +8,19 @@
 
 use std::{
     sync::{
-        Arc, Mutex, OnceLock,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering::SeqCst},
         mpsc::{self, Receiver, RecvTimeoutError, Sender},
     },
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
+
 use super::{
     SetupTimes,
     comm::{self, Comm},
     gpu::Context,
-    lock,
     sockets::Sockets,
 };
 use crate::collective::Error;
@@ -86,7 +87,7 @@ impl Aborting {
             Error::Stuck { why }
         };
         self.outcome
-            .get_or_init(|| lock(&self.done).recv_timeout(self.timeout).map_err(stuck))
+            .get_or_init(|| self.done.lock().recv_timeout(self.timeout).map_err(stuck))
             .clone()
     }
 }

@@ -3,16 +3,17 @@
 use std::{
     collections::VecDeque,
     sync::{
-        Arc, Mutex, OnceLock, TryLockError, Weak,
+        Arc, OnceLock, Weak,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
+
 use super::{
     ffi::{Calls, Device, Event, Handle, Nccl, Stream},
     gpu::Context,
-    lock,
     memory::Allocation,
     registry::back_off,
     sockets::Sockets,
@@ -65,7 +66,7 @@ impl Comm {
 
     /// Runs the NCCL call that begins to create the communicator.
     pub(super) fn open(&self, begin: impl FnOnce() -> Result<Handle, Error>) -> Result<(), Error> {
-        let _calls = lock(&self.calls);
+        let _calls = self.calls.lock();
         self.handle()?;
         let handle = begin()?;
         self.handle.get_or_init(|| handle);
@@ -77,7 +78,7 @@ impl Comm {
         &self,
         run: impl FnOnce(&Handle) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let _calls = lock(&self.calls);
+        let _calls = self.calls.lock();
         run(self.handle()?.ok_or_else(|| Error::refused("the communicator was not created"))?)
     }
 
@@ -99,7 +100,7 @@ impl Comm {
 
     /// Whether its last non-blocking call has completed; fails with its asynchronous error.
     pub(super) fn is_ready(&self, nccl: &Nccl) -> Result<bool, Error> {
-        let _calls = lock(&self.calls);
+        let _calls = self.calls.lock();
         self.handle()?.map_or(Ok(false), |handle| nccl.is_ready(handle))
     }
 
@@ -117,7 +118,7 @@ impl Comm {
         context: &Context,
         bytes: usize,
     ) -> Result<Arc<Allocation>, Error> {
-        let mut shared = lock(&self.scratch);
+        let mut shared = self.scratch.lock();
         if let Some(memory) = shared.upgrade().filter(|memory| memory.view().bytes >= bytes) {
             return Ok(memory);
         }
@@ -130,7 +131,7 @@ impl Comm {
     }
 
     pub(super) fn push(&self, flight: Flight) {
-        lock(&self.flights).push_back(flight);
+        self.flights.lock().push_back(flight);
     }
 
     /// Records completed operations, and returns the oldest one still in flight.
@@ -151,7 +152,7 @@ impl Comm {
 
     /// What [`Self::poll`] can tell without the driver. It never blocks.
     pub(super) fn poll_blind(&self, nccl: &Nccl) -> Result<(), Error> {
-        if let Ok(_calls) = self.calls.try_lock()
+        if let Some(_calls) = self.calls.try_lock()
             && let Some(handle) = self.handle()?
         {
             nccl.is_ready(handle)?;
@@ -165,13 +166,13 @@ impl Comm {
     }
 
     fn oldest(&self) -> Option<(&'static str, Instant, Arc<Event>)> {
-        let flights = lock(&self.flights);
+        let flights = self.flights.lock();
         flights.front().map(|flight| (flight.op, flight.deadline, Arc::clone(&flight.done)))
     }
 
     /// Records the oldest operation as done, unless an abort has taken it.
     fn land(&self, event: &Arc<Event>) {
-        let mut flights = lock(&self.flights);
+        let mut flights = self.flights.lock();
         if let Some(Flight { done, record: (track, number), .. }) = flights.front()
             && Arc::ptr_eq(done, event)
         {
@@ -184,7 +185,7 @@ impl Comm {
     /// it was open.
     fn close(&self) -> bool {
         let was_closed = self.closed.swap(true, SeqCst);
-        for Flight { record: (track, number), .. } in lock(&self.flights).drain(..) {
+        for Flight { record: (track, number), .. } in self.flights.lock().drain(..) {
             let why = "aborted on the device".to_owned();
             track.land(number, State::Failed { why, missing: Vec::new() });
         }
@@ -192,7 +193,7 @@ impl Comm {
     }
 
     fn is_in_call(&self) -> bool {
-        matches!(self.calls.try_lock(), Err(TryLockError::WouldBlock))
+        self.calls.is_locked()
     }
 
     /// What a closed communicator is doing.
@@ -250,7 +251,7 @@ pub(super) fn abort(
     nccl.grouped(|| {
         let raised = raise(born);
         for (activity, comm) in &comms {
-            drop(lock(&comm.calls));
+            drop(comm.calls.lock());
             if *activity == Activity::StuckInCall {
                 // The call may have left work in the background.
                 wait_briefly(|| comm.activity(nccl) != Activity::InBackground);

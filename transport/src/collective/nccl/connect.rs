@@ -3,16 +3,17 @@
 //! Each root is new. Shrinking or growing the previous one would save only NCCL's bootstrap.
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, Instant},
 };
+
+use parking_lot::Mutex;
 
 use super::{
     NcclMesh, call_the_roll,
     comm::Comm,
     ffi::ID,
     gpu::Context,
-    lock,
     registry::{Registry, back_off},
     watchdog::Watchdog,
 };
@@ -44,7 +45,7 @@ impl Drop for Generation {
         }
         self.watchdog.stop();
         if self.registry.check().is_ok() {
-            *lock(&self.former) = Some(former);
+            *self.former.lock() = Some(former);
         }
     }
 }
@@ -80,7 +81,7 @@ pub(super) fn connect(
 ) -> Result<NcclMesh, Error> {
     context.device.enter()?;
     let registry = Arc::new(Registry::new(context, host.wire.abort.clone()));
-    let previous = lock(former).take();
+    let previous = former.lock().take();
     let connected = host.operate(Op::Connect, |host| {
         check_settings(host, context, reduction, deadline)
             // Every rank has arrived, so none receives from the previous communicators any more.

@@ -1,8 +1,10 @@
 //! Classifies the errors of CUDA and NCCL: which only a new process cures, and which a peer caused.
 
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
-use super::{ffi::Device, lock};
+use parking_lot::Mutex;
+
+use super::ffi::Device;
 use crate::collective::Error;
 
 /// The GPUs that this process has opened.
@@ -27,7 +29,7 @@ impl GpuFault {
     /// after an error: the libraries above the driver do not say which of their errors are sticky.
     #[must_use]
     pub fn find() -> Option<Self> {
-        let devices = lock(&DEVICES).clone();
+        let devices = DEVICES.lock().clone();
         let mut devices = devices.iter().filter_map(Weak::upgrade);
         devices.find_map(|device| device.fault().ok().flatten())
     }
@@ -35,7 +37,7 @@ impl GpuFault {
 
 /// Has [`GpuFault::find`] test this GPU for as long as it is open.
 pub(super) fn register(device: &Arc<Device>) {
-    let mut devices = lock(&DEVICES);
+    let mut devices = DEVICES.lock();
     devices.retain(|device| device.strong_count() > 0);
     devices.push(Arc::downgrade(device));
 }

@@ -2,9 +2,11 @@
 
 use std::{
     path::PathBuf,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, Instant},
 };
+
+use parking_lot::Mutex;
 
 use super::{
     CopyStream, DeviceAllocator, Module, NcclMesh, Pinned,
@@ -12,7 +14,6 @@ use super::{
     fault,
     ffi::{Device, Library, Nccl, Stream},
     kernels::Kernels,
-    lock,
     memory::{Allocator, DeviceBuffer},
 };
 use crate::collective::{Buffer, Dtype, Error, HostMesh, Partition, Reduction};
@@ -288,7 +289,7 @@ impl Gpu {
     /// # Errors
     /// [`Error::Stuck`].
     pub fn free_previous(&self) -> Result<(), Error> {
-        let former = lock(&self.former).take();
+        let former = self.former.lock().take();
         former.map_or(Ok(()), |former| former.free())
     }
 }

@@ -1,9 +1,8 @@
 //! Device memory and pinned host memory.
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex},
-};
+use std::{fmt, sync::Arc};
+
+use parking_lot::Mutex;
 
 use super::{
     ffi::{Device, Stream},

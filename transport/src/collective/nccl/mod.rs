@@ -56,10 +56,9 @@ mod timing;
 mod uneven;
 mod watchdog;
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{Error, HostMesh, host::wire::frame::Op};
 
@@ -86,10 +85,6 @@ pub const NCCL_ENVIRONMENT: &[(&str, &str)] =
 /// How long the others have to say that they are there, when a device did not finish
 /// in time: they wait for the same, and notice it at about the same moment.
 const ROLL_CALL: Duration = Duration::from_secs(1);
-
-fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// NCCL cannot tell who did not come to an operation. Whoever is silent now did not.
 fn call_the_roll(host: &mut HostMesh, error: Error) -> Error {

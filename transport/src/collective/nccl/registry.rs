@@ -8,9 +8,11 @@
 //! no lock that is held during one.
 
 use std::{
-    sync::{Arc, Mutex, OnceLock},
+    sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
+
+use parking_lot::Mutex;
 
 use super::{
     SetupTimes,
@@ -18,7 +20,7 @@ use super::{
     comm::Comm,
     ffi::{Handle, Nccl, Stream},
     gpu::Context,
-    is_remote_error, lock,
+    is_remote_error,
 };
 use crate::collective::{AbortHandle, Error, HostMesh};
 
@@ -53,7 +55,7 @@ impl Registry {
         begin: impl FnOnce(&Nccl) -> Result<Handle, Error>,
     ) -> Result<Arc<Comm>, Error> {
         let comm = Arc::new(Comm::new(Stream::new(&self.context.device)?));
-        let mut comms = lock(&self.comms);
+        let mut comms = self.comms.lock();
         self.check()?;
         comms.push(Arc::clone(&comm));
         drop(comms);
@@ -81,9 +83,9 @@ impl Registry {
     /// Frees the communicators that no mesh uses. All ranks must be idle: this waits for the
     /// GPU, and discards data that a peer has not received yet.
     pub(super) fn free_unused(&self, transfers: Transfers) -> Result<(), Error> {
-        let polling = lock(&self.polling);
+        let polling = self.polling.lock();
         let unused =
-            lock(&self.comms).extract_if(.., |comm| Arc::strong_count(comm) == 1).collect();
+            self.comms.lock().extract_if(.., |comm| Arc::strong_count(comm) == 1).collect();
         drop(polling);
         Aborting::start(&self.context, unused, transfers).wait()
     }
@@ -112,7 +114,7 @@ impl Registry {
     }
 
     fn comms(&self) -> Vec<Arc<Comm>> {
-        lock(&self.comms).clone()
+        self.comms.lock().clone()
     }
 
     /// Fails, and waits until nothing of the generation runs on the GPU (GN-2). Returns the
@@ -167,7 +169,7 @@ impl Registry {
     pub(super) fn pending(&self) -> Result<Option<&'static str>, Error> {
         self.check()?;
         self.context.device.enter()?;
-        let _polling = lock(&self.polling);
+        let _polling = self.polling.lock();
         let poll =
             |first: Option<_>, comm: &Arc<Comm>| Ok(first.or(comm.poll(&self.context.nccl)?));
         let pending = self.comms().iter().try_fold(None, poll);
@@ -177,7 +179,7 @@ impl Registry {
 
     /// The errors and missed deadlines that show without the driver. It never blocks.
     pub(super) fn poll_blind(&self) -> Result<(), Error> {
-        lock(&self.comms).iter().try_for_each(|comm| comm.poll_blind(&self.context.nccl))
+        self.comms.lock().iter().try_for_each(|comm| comm.poll_blind(&self.context.nccl))
     }
 }
 

@@ -1,11 +1,8 @@
 //! How long NCCL takes to replace a mesh. The times are the process's, which has one GPU.
 
-use std::{
-    sync::Mutex,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-use super::lock;
+use parking_lot::Mutex;
 
 static TIMES: Mutex<SetupTimes> = Mutex::new(SetupTimes::ZERO);
 
@@ -26,11 +23,11 @@ impl SetupTimes {
 
     /// Returns the times since the previous call.
     pub fn take() -> Self {
-        std::mem::replace(&mut lock(&TIMES), Self::ZERO)
+        std::mem::replace(&mut TIMES.lock(), Self::ZERO)
     }
 
     pub(super) fn add(change: impl FnOnce(&mut Self)) {
-        change(&mut lock(&TIMES));
+        change(&mut TIMES.lock());
     }
 }
 

@@ -2,10 +2,11 @@
 
 use std::{
     net::{Shutdown, TcpListener, TcpStream},
-    sync::{Arc, Barrier, Mutex},
+    sync::{Arc, Barrier},
 };
 
 use job_types::shares::Shares;
+use parking_lot::Mutex;
 use proptest::prelude::*;
 
 use super::*;
@@ -97,13 +98,13 @@ fn an_abort_ends_a_blocked_operation() {
                 let aborted = Arc::clone(&aborted);
                 std::thread::spawn(move || {
                     std::thread::sleep(Duration::from_millis(40));
-                    *aborted.lock().unwrap() = Some(Instant::now());
+                    *aborted.lock() = Some(Instant::now());
                     abort.abort("plan 2 is committed");
                     abort.abort("again");
                 });
             }
             let error = during.run(&mut mesh);
-            let took = aborted.lock().unwrap().map(|at| at.elapsed());
+            let took = aborted.lock().map(|at| at.elapsed());
             if mesh.rank() == 1 || matches!(during, During::Barrier) {
                 ended.wait();
             }

@@ -15,7 +15,7 @@ use std::{
     fs::File,
     path::Path,
     process::{Command, Stdio},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -36,6 +36,7 @@ use job::{
     state::Phase,
     unstable::{Event, JobState},
 };
+use parking_lot::{Mutex, MutexGuard};
 
 use self::{
     command::AfterCheckpoint,
@@ -157,40 +158,40 @@ impl Watch {
 
     /// Takes the queue through which the agent runs `checkpoint.command`.
     pub(super) fn take_commands(&self) -> Option<Client> {
-        self.lock().client.take()
+        self.0.lock().client.take()
     }
 
     pub(super) fn on_vitals(&self, vitals: &Vitals) {
-        self.lock().alerts.iter_mut().for_each(|alerts| alerts.on_vitals(vitals));
+        self.0.lock().alerts.iter_mut().for_each(|alerts| alerts.on_vitals(vitals));
     }
 
     pub(super) fn on_stall(&self, alert: stall::Alert, vitals: Option<&Vitals>) {
-        if let Some(alerts) = &self.lock().alerts {
+        if let Some(alerts) = &self.0.lock().alerts {
             alerts.on_stall(alert, vitals);
         }
     }
 
     pub(super) fn on_alert(&self, event: &'static str, message: String, vitals: Option<&Vitals>) {
-        if let Some(alerts) = &self.lock().alerts {
+        if let Some(alerts) = &self.0.lock().alerts {
             alerts.on_alert(event, message, vitals);
         }
     }
 
     /// Sends the console's line about a failure as an alert.
     pub(super) fn on_incident(&self, event: &'static str, message: String, state: &JobState) {
-        if let Some(alerts) = &self.lock().alerts {
+        if let Some(alerts) = &self.0.lock().alerts {
             alerts.on_incident(event, message, state);
         }
     }
 
     /// Logs rank 0's metrics, named by their TensorBoard tags, to the trackers.
     pub(super) fn log(&self, step: u64, values: Vec<(&'static str, f64)>, state: &JobState) {
-        self.lock().log(step, values, state);
+        self.0.lock().log(step, values, state);
     }
 
     /// Sends any alert for `event`, and stops logging if rank 0 has moved to another node.
     pub(super) fn on_event(&self, event: &Event, state: &JobState, leads: bool) {
-        let this = &mut *self.lock();
+        let this = &mut *self.0.lock();
         this.alerts.iter().for_each(|alerts| alerts.on_event(event, state, leads));
         if matches!(event, Event::Sealed { .. }) {
             let first = state.plan.as_ref().and_then(|plan| plan.members.first());
@@ -202,7 +203,7 @@ impl Watch {
 
     /// Tells the trackers how the job has ended.
     pub(super) fn on_end(&self, ended: &Ended) {
-        let this = &mut *self.lock();
+        let this = &mut *self.0.lock();
         this.has_finished = ended.outcome == Outcome::Finished;
         let Some(state) = ended.state.as_deref() else { return };
         let end = match &state.phase {
@@ -229,7 +230,7 @@ impl Watch {
     pub(super) async fn finish(&self, interrupt: impl Future<Output = ()>) {
         // Ends the command's thread if no agent has started.
         drop(self.take_commands());
-        let (closers, began) = (self.lock().closers(), Instant::now());
+        let (closers, began) = (self.0.lock().closers(), Instant::now());
         closers.iter().for_each(|(closer, _)| closer.close());
         let flushed = async {
             while closers
@@ -245,10 +246,6 @@ impl Watch {
             () = interrupt => {}
         }
         closers.iter().for_each(|(closer, _)| closer.abandon(GRACE));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Destinations> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

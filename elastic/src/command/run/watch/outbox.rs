@@ -1,12 +1,9 @@
 //! A bounded queue with a thread that delivers it, so that a slow destination delays nothing else.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::console;
 
@@ -71,7 +68,7 @@ enum Stage {
 
 impl Status {
     pub(super) fn dropped(&self) -> u64 {
-        lock(&self.flags).dropped
+        self.flags.lock().dropped
     }
 
     /// Sleeps, and returns early with `false` if the process is about to exit.
@@ -85,13 +82,13 @@ impl Status {
 
     /// Returns whether the stage was reached.
     fn wait_for(&self, stage: Stage, time: Duration) -> bool {
-        let waited =
-            self.changed.wait_timeout_while(lock(&self.flags), time, |it| it.stage < stage);
-        waited.unwrap_or_else(PoisonError::into_inner).0.stage >= stage
+        let mut flags = self.flags.lock();
+        self.changed.wait_while_for(&mut flags, |it| it.stage < stage, time);
+        flags.stage >= stage
     }
 
     fn advance(&self, stage: Stage) {
-        let mut flags = lock(&self.flags);
+        let mut flags = self.flags.lock();
         flags.stage = flags.stage.max(stage);
         self.changed.notify_all();
     }
@@ -123,11 +120,11 @@ impl<S: Sink> Outbox<S> {
 
     /// Queues `item` without waiting. If the queue is full, it drops the oldest item.
     pub(super) fn push(&self, item: S::Item) {
-        let mut flags = lock(&self.status.flags);
+        let mut flags = self.status.flags.lock();
         if flags.stage > Stage::Open {
             return;
         }
-        let mut items = lock(&self.items);
+        let mut items = self.items.lock();
         items.push_back(item);
         let is_full = items.len() > S::CAPACITY && items.pop_front().is_some();
         let is_first_overflow = is_full && !std::mem::replace(&mut flags.overflows, true);
@@ -166,13 +163,13 @@ impl<S: Sink> Outbox<S> {
             match result {
                 Ok(()) => warned = None,
                 Err(Failure::Unavailable(why)) => {
-                    let mut flags = lock(&status.flags);
+                    let mut flags = status.flags.lock();
                     (flags.waiting, flags.in_flight, flags.stage) = (0, 0, Stage::Abandoned);
                     drop(flags);
                     return warn(&why);
                 }
                 Err(Failure::Transient(why) | Failure::Rejected(why)) => {
-                    let mut flags = lock(&status.flags);
+                    let mut flags = status.flags.lock();
                     flags.dropped += std::mem::take(&mut flags.in_flight) as u64;
                     drop(flags);
                     if warned.replace(why.clone()).as_ref() != Some(&why) {
@@ -185,18 +182,17 @@ impl<S: Sink> Outbox<S> {
 
     /// Waits for the next batch. There is none once the queue is closed and empty.
     fn take(&self) -> Option<Vec<S::Item>> {
-        let mut flags = lock(&self.status.flags);
+        let mut flags = self.status.flags.lock();
         flags.in_flight = 0;
         flags.overflows &= flags.waiting > 0;
         let is_idle = |flags: &mut Flags| flags.waiting == 0 && flags.stage == Stage::Open;
-        let mut flags =
-            self.status.changed.wait_while(flags, is_idle).unwrap_or_else(PoisonError::into_inner);
+        self.status.changed.wait_while(&mut flags, is_idle);
         if flags.waiting == 0 || flags.stage >= Stage::Abandoned {
             return None;
         }
         flags.in_flight = flags.waiting.min(S::BATCH);
         flags.waiting -= flags.in_flight;
-        Some(lock(&self.items).drain(..flags.in_flight).collect())
+        Some(self.items.lock().drain(..flags.in_flight).collect())
     }
 }
 
@@ -229,7 +225,7 @@ impl Closer {
     pub(super) fn abandon(&self, grace: Duration) {
         self.status.advance(Stage::Abandoned);
         self.status.wait_for(Stage::Done, grace);
-        let flags = lock(&self.status.flags);
+        let flags = self.status.flags.lock();
         let lost = flags.dropped + (flags.waiting + flags.in_flight) as u64;
         drop(flags);
         if lost > 0 {
@@ -244,10 +240,6 @@ pub(super) fn warn(text: &str) {
     let line = format!("{text:.1000}").replace(char::is_control, " ");
     tracing::warn!("{line}");
     console::err(&format!("elastic: warning: {line}"));
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

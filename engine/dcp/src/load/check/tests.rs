@@ -220,7 +220,7 @@ fn reads_in_any_order_give_the_digest_with_bounded_memory() {
     let file = Arc::clone(&hashing.file);
     for piece in [3, 3, 9, 1, 7, 8, 0, 14, 2, 12] {
         hashing.read_at(piece * 100_000, &mut vec![0; 104_096]).unwrap();
-        assert!(lock(&file.hashed).waiting_bytes <= max_waiting);
+        assert!(file.hashed.lock().waiting_bytes <= max_waiting);
     }
     LoadCheck(vec![file]).finish().unwrap();
 }

@@ -1,24 +1,30 @@
 //! Builds the client of a bucket, and rebuilds it when its credentials change.
 
-use std::collections::BTreeMap;
-use std::io;
-use std::sync::{Arc, Mutex, Weak};
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
 
-use object_store::aws::{AmazonS3, AmazonS3Builder};
-use object_store::azure::{MicrosoftAzure, MicrosoftAzureBuilder};
-use object_store::gcp::{GoogleCloudStorage, GoogleCloudStorageBuilder};
-use object_store::list::PaginatedListStore;
-use object_store::memory::InMemory;
-use object_store::multipart::MultipartStore;
-use object_store::path::Path;
-use object_store::{ClientOptions, ObjectStore, ObjectStoreScheme, RetryConfig};
+use object_store::{
+    ClientOptions, ObjectStore, ObjectStoreScheme, RetryConfig,
+    aws::{AmazonS3, AmazonS3Builder},
+    azure::{MicrosoftAzure, MicrosoftAzureBuilder},
+    gcp::{GoogleCloudStorage, GoogleCloudStorageBuilder},
+    list::PaginatedListStore,
+    memory::InMemory,
+    multipart::MultipartStore,
+    path::Path,
+};
+use parking_lot::Mutex;
 use url::Url;
 
-use super::credentials::{INTERVAL, Source};
-use super::environment::{self, Options, invalid};
-use super::retry::{Connector, to_io};
-use crate::threads::lock;
+use super::{
+    credentials::{INTERVAL, Source},
+    environment::{self, Options, invalid},
+    retry::{Connector, to_io},
+};
 
 pub(super) trait Store: ObjectStore + MultipartStore {
     /// `None` for the store in memory, which has no pages.
@@ -81,7 +87,7 @@ impl Client {
 
     /// The store, with the newest credentials.
     pub(super) fn store(&self) -> Arc<dyn Store> {
-        Arc::clone(&lock(&self.store))
+        Arc::clone(&self.store.lock())
     }
 
     /// Renews the credentials after a request through `refused` was denied. Blocks. Returns whether
@@ -113,7 +119,7 @@ impl Client {
             if new.options != renewal.credentials {
                 let options = renewal.settings.clone().into_iter().chain(new.options.clone());
                 let store = renewal.location.store(options)?;
-                *lock(&self.store) = store;
+                *self.store.lock() = store;
             }
             Ok(new)
         });
@@ -159,7 +165,7 @@ impl Location {
     /// connections and temporary credentials are reused.
     pub(super) fn shared_client(&self) -> io::Result<Arc<Client>> {
         static CLIENTS: Mutex<BTreeMap<String, Arc<Client>>> = Mutex::new(BTreeMap::new());
-        let mut clients = lock(&CLIENTS);
+        let mut clients = CLIENTS.lock();
         // An https URL may have its bucket in the path.
         let parts = if self.url.scheme() == "https" { 4 } else { 3 };
         let bucket = self.url.as_str().split('/').take(parts).collect::<Vec<_>>().join("/");

@@ -3,25 +3,36 @@
 //! `object_store` retries neither a conditional write after a timeout nor for longer than a
 //! signature is valid. Here every attempt is a new request.
 
-use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, mpsc};
-use std::time::{Duration, Instant};
-
-use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
-    ReqwestConnector,
+use std::{
+    io,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+        mpsc,
+    },
+    time::{Duration, Instant},
 };
-use object_store::{ClientOptions, Error};
-use reqwest::{Method, StatusCode, header};
-use tokio::runtime::{Builder, Runtime};
-use tokio::task::JoinSet;
 
-use super::client::{Client, Store};
-use super::limit::Limit;
-use super::progress::{await_body, note_port, watch};
-use super::waits;
-use crate::threads::lock;
+use object_store::{
+    ClientOptions, Error,
+    client::{
+        HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
+        HttpService, ReqwestConnector,
+    },
+};
+use parking_lot::Mutex;
+use reqwest::{Method, StatusCode, header};
+use tokio::{
+    runtime::{Builder, Runtime},
+    task::JoinSet,
+};
+
+use super::{
+    client::{Client, Store},
+    limit::Limit,
+    progress::{await_body, note_port, watch},
+    waits,
+};
 
 const COMMAND_SECONDS: u64 = 20;
 static RETRY_SECONDS: AtomicU64 = AtomicU64::new(COMMAND_SECONDS);
@@ -47,7 +58,7 @@ pub fn outlast_outages() {
 /// has failed again since the previous call.
 #[doc(hidden)]
 pub fn take_outage() -> Option<String> {
-    OUTAGE.lock().unwrap_or_else(PoisonError::into_inner).take()
+    OUTAGE.lock().take()
 }
 
 /// Repeats an idempotent request. Fails with `TimedOut` if the store stays unavailable. A refused
@@ -64,7 +75,7 @@ pub(super) async fn retry<T: Send, F: Future<Output = Result<T, Error>>>(
     let mut cancelled = 0;
     loop {
         let is_command = RETRY_SECONDS.load(Ordering::Relaxed) == COMMAND_SECONDS;
-        let given_up = lock(&client.given_up).clone().filter(|(at, _)| at.elapsed() < PAUSE);
+        let given_up = client.given_up.lock().clone().filter(|(at, _)| at.elapsed() < PAUSE);
         if let Some((_, text)) = given_up.filter(|_| is_command) {
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
         }
@@ -107,13 +118,13 @@ pub(super) async fn retry<T: Send, F: Future<Output = Result<T, Error>>>(
         let seconds = started.elapsed().as_secs();
         if has_failed && seconds >= RETRY_SECONDS.load(Ordering::Relaxed) {
             let text = format!("the object store has been unavailable for {seconds} s: {why}");
-            *lock(&client.given_up) = Some((Instant::now(), text.clone()));
+            *client.given_up.lock() = Some((Instant::now(), text.clone()));
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
         }
         note(started.elapsed());
         if started.elapsed() >= OUTAGE_AFTER {
             let text = format!("the object store is unavailable: {why}");
-            *OUTAGE.lock().unwrap_or_else(PoisonError::into_inner) = Some(text);
+            *OUTAGE.lock() = Some(text);
         }
         if started.elapsed() >= warn_after {
             tracing::warn!(seconds, why, "the object store is unavailable; retrying");

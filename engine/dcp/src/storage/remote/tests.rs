@@ -1,12 +1,14 @@
 //! Credentials, refusals and deletes, against test doubles of the stores on loopback.
 
-use std::collections::BTreeSet;
-use std::fs;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpListener;
-use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    fs,
+    io::{BufRead, BufReader, Read, Write},
+    net::TcpListener,
+    time::{Duration, Instant},
+};
 
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use time::OffsetDateTime;
 
@@ -58,7 +60,7 @@ impl Aws {
         let (folder, log) = (home.path().to_owned(), Arc::clone(&signers));
         let endpoint = serve(move |request| {
             let key = between(request, "Credential=", "/");
-            log.lock().unwrap().push(key.into());
+            log.lock().push(key.into());
             let Ok(code) = fs::read_to_string(folder.join(key)) else {
                 return (STORED.into(), String::new());
             };
@@ -107,7 +109,7 @@ impl Aws {
     }
 
     fn signers(&self) -> Vec<String> {
-        std::mem::take(&mut self.signers.lock().unwrap())
+        std::mem::take(&mut self.signers.lock())
     }
 }
 
@@ -272,7 +274,7 @@ fn a_rotated_google_key_file_is_used() {
 fn azure(names: Arc<Mutex<BTreeSet<String>>>) -> String {
     let mut throttled = BTreeSet::new();
     serve(move |request| {
-        let (request, mut names) = (request.replace("%2F", "/"), names.lock().unwrap());
+        let (request, mut names) = (request.replace("%2F", "/"), names.lock());
         if request.starts_with("GET") {
             let prefix = between(&request, "prefix=", " ").split('&').next().unwrap();
             let is_shallow = request.contains("delimiter=");
@@ -314,7 +316,7 @@ fn azure_directories_are_deleted_deepest_first_despite_throttling() {
     let connection = format!("AccountName=account;AccountKey=a2V5;BlobEndpoint={endpoint}");
     let remote = open("az://container/run", &[("AZURE_STORAGE_CONNECTION_STRING", &connection)]);
     remote.unwrap().remove("a").unwrap();
-    assert_eq!(*names.lock().unwrap(), ["run/kept".to_owned()].into());
+    assert_eq!(*names.lock(), ["run/kept".to_owned()].into());
 }
 
 #[test]
@@ -322,7 +324,7 @@ fn only_the_code_of_an_error_makes_it_transient() {
     let requests = Arc::new(Mutex::new(0));
     let count = Arc::clone(&requests);
     let remote = open_double(move |request| {
-        let mut count = count.lock().unwrap();
+        let mut count = count.lock();
         *count += 1;
         match *count {
             _ if request.contains("SlowDown") => ("404 Not Found".into(), String::new()),
@@ -331,7 +333,7 @@ fn only_the_code_of_an_error_makes_it_transient() {
         }
     });
     remote.replace("a", b"x").unwrap();
-    assert_eq!(*requests.lock().unwrap(), 2);
+    assert_eq!(*requests.lock(), 2);
     assert_eq!(remote.open("SlowDown/a").err().unwrap().kind(), io::ErrorKind::NotFound);
 }
 

@@ -3,8 +3,7 @@
 //! Their backward kernel depends on the GPU's shared memory, and libtorch's own attention never
 //! calls it with a window. So a job checks it on its GPU before it trains.
 
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use tch::{Device, Kind, Tensor};
 use transport::collective::Gpu;
 
@@ -41,7 +40,7 @@ pub fn wide_attention_falls_back(
         return Ok(false);
     }
     let heads = (device, kind, width);
-    let mut checks = CHECKS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut checks = CHECKS.lock();
     if !checks.iter().any(|(checked, _)| *checked == heads) {
         let faster = format!("FlashAttention for heads of width {width}");
         let wrong = wrong_values(&context(index)?.gpu, heads);
@@ -53,7 +52,7 @@ pub fn wide_attention_falls_back(
 
 /// Whether these heads were checked, and passed.
 pub(super) fn passed(heads: Heads) -> bool {
-    CHECKS.lock().unwrap_or_else(PoisonError::into_inner).contains(&(heads, true))
+    CHECKS.lock().contains(&(heads, true))
 }
 
 /// Whether libtorch trains wide heads with FlashAttention on a GPU of this compute capability.

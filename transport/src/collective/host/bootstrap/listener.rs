@@ -15,7 +15,7 @@ use std::{
     fmt,
     net::{SocketAddr, TcpListener, TcpStream},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     thread::JoinHandle,
@@ -23,6 +23,7 @@ use std::{
 };
 
 use job_types::Token;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 
 use super::{
@@ -335,7 +336,7 @@ impl Shared {
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
         // Nothing panics while it holds the lock with a half-made change.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(crate) fn count(&self, what: Count) {

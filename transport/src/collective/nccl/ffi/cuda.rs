@@ -3,15 +3,13 @@
 use std::{
     ffi::{CStr, CString, c_void},
     ptr::null_mut,
-    sync::{Arc, Mutex},
+    sync::Arc,
 };
 
 use cudarc::driver::sys::{self as cuda, CUcontext, CUevent, CUfunction, CUstream};
+use parking_lot::Mutex;
 
-use super::{
-    super::lock,
-    library::{Library, call},
-};
+use super::library::{Library, call};
 use crate::collective::{Cuda, DeviceBlock, Error, GpuProperties, nccl::GpuFault};
 
 const SUCCESS: u32 = cuda::CUresult::CUDA_SUCCESS as u32;
@@ -276,7 +274,7 @@ impl Stream {
     /// A mark behind all that was queued so far.
     pub(in super::super) fn mark(&self) -> Result<Event, Error> {
         const NO_TIMING: u32 = cuda::CUevent_flags::CU_EVENT_DISABLE_TIMING as u32;
-        let mut raw = lock(&self.device.spare_events).pop().unwrap_or(null_mut());
+        let mut raw = self.device.spare_events.lock().pop().unwrap_or(null_mut());
         if raw.is_null() {
             // SAFETY: it writes the event's name, which is then one of this device.
             unsafe { driver!(self.library(), cuEventCreate(&mut raw, NO_TIMING))? };
@@ -451,7 +449,7 @@ impl Event {
 
 impl Drop for Event {
     fn drop(&mut self) {
-        lock(&self.device.spare_events).push(self.raw);
+        self.device.spare_events.lock().push(self.raw);
     }
 }
 
