@@ -118,8 +118,17 @@ impl Config {
             fast: self.gpu_options().fast_reduction,
             quantized: self.uses_lora()
                 && self.lora_settings().is_ok_and(|lora| lora.base != BaseFormat::Plain),
+            adapters: self.adapters_per_block().unwrap_or(0.0),
             fill: None,
         })
+    }
+
+    /// `None` without LoRA.
+    fn adapters_per_block(&self) -> Option<f64> {
+        let blocks = self.uses_lora().then(|| self.trained_outline())?.ok()?.blocks;
+        // An adapter has two matrices.
+        let adapters = blocks.iter().map(Vec::len).sum::<usize>() / 2;
+        Some(adapters as f64 / blocks.len().max(1) as f64)
     }
 
     /// The share of the weights that are multiplied in float8, without the embedding (unit 0).

@@ -248,7 +248,8 @@ fn notes(config: &Config, planned: &Planned) -> String {
     if config.uses_gpus() {
         out += "\nGPU memory counts the live tensors at the peak, which may come before any \
                 gradient exists.\nLeave room for NCCL's buffers, the CUDA context and fragmentation.\n";
-        out += "The step time is a roofline estimate that has not been checked on GPUs.\n";
+        out +=
+            "The step time is a roofline estimate that has been checked only on a single H200.\n";
     }
     if mesh.stages > 1 {
         let turns = run.turns(mesh).min(3 * mesh.stages);

@@ -191,6 +191,66 @@ fn a100s_are_planned_within_a_tenth_of_published_runs() {
     }
 }
 
+/// Writes the chats of the GPU check and a tokenizer, and returns the keys of a fine-tune on them.
+fn timed_chats(folder: &std::path::Path) -> String {
+    let chat = |length: usize| {
+        let labels = (0..length).map(|at| if at < length * 3 / 10 { -100 } else { 1 });
+        let (tokens, labels) = (vec![1; length], Vec::from_iter(labels));
+        format!("{}\n", serde_json::json!({"input_ids": tokens, "labels": labels}))
+    };
+    let lengths = [449, 1121, 201, 80, 380, 109, 138, 535, 824, 277, 324, 168, 47, 237, 1932, 652];
+    let tokenizer =
+        r#"{"model": {"type": "WordLevel", "unk_token": "w", "vocab": {"</s>": 0, "w": 1}}}"#;
+    std::fs::write(folder.join("chats.jsonl"), lengths.map(chat).concat()).unwrap();
+    std::fs::write(folder.join("tokenizer.json"), tokenizer).unwrap();
+    std::fs::write(folder.join("tokenizer_config.json"), r#"{"eos_token": "</s>"}"#).unwrap();
+    format!(
+        "--sft.enable=true --sft.packing=false --sft.val_split_fraction=0 --training.seq_len=1936 \
+         --training.global_batch_size=16 --parallelism.sharding=auto \
+         --activation_checkpoint.mode=auto --model.hf_assets_path={0} \
+         --training.dataset_path={0}/chats.jsonl",
+        folder.display()
+    )
+}
+
+/// The seconds and GB are those of docs/reference/benchmarks.md.
+#[test]
+fn an_h200_is_planned_as_it_was_measured() {
+    let folder = tempfile::tempdir().unwrap();
+    let chats = timed_chats(folder.path());
+    let quarter = "--model.n_layers=8 --model.vocab_size=32064";
+    let pretrain = format!("{quarter} --training.seq_len=8192 --training.global_batch_size=8");
+    let float8 = "--model.converters=quantize.linear.float8 \
+                  --quantize.linear.float8.filter_fqns=output";
+    let lora = format!("{chats} --lora.r=16 --lora.target_modules=all-linear");
+    let llama_1b = "--model.dim=2048 --model.hidden_dim=8192 --model.n_layers=16 \
+                    --training.seq_len=2048 --training.global_batch_size=16";
+    let close = [0.85..1.15, 0.9..1.1];
+    // A known miss: the plan omits the adapters' kernels, and sizes the memory for full sequences.
+    let miss = [0.78..1.15, 0.9..1.9];
+    for (keys, micro_batch, [seconds, gb], [time_bounds, memory_bounds]) in [
+        (pretrain.clone(), 1, [1.717, 64.7], &close),
+        (format!("{pretrain} {float8}"), 1, [1.360, 64.7], &close),
+        (lora.clone(), 1, [2.227, 28.3], &close),
+        (format!("{lora} --quantize.base=nf4"), 1, [2.534, 18.2], &close),
+        (format!("{chats} {quarter}"), 1, [0.386, 59.9], &close),
+        // Nothing may be fitted to these two.
+        (llama_1b.to_owned(), 4, [0.511, 49.6], &close),
+        (lora, 16, [0.703, 22.8], &miss),
+    ] {
+        let job = format!(
+            "--gpu=H200 --nodes=1 --gpus-per-node=1 --model.flavor=8B --training.steps=1000 \
+             --training.mixed_precision_param=bfloat16 --training.local_batch_size={micro_batch} \
+             {keys}"
+        );
+        let plan = json_of(&job);
+        let time = plan["estimated_step"]["seconds"].as_f64().unwrap() / seconds;
+        let memory = plan["device_bytes_per_rank"].as_f64().unwrap() / 1e9 / gb;
+        assert!(time_bounds.contains(&time), "{time} of the time: {job}");
+        assert!(memory_bounds.contains(&memory), "{memory} of the memory: {job}");
+    }
+}
+
 #[test]
 fn deterministic_attention_costs_a_b200_a_quarter_of_its_speed() {
     let seconds = |reduction: &str| {

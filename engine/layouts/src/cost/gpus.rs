@@ -1,12 +1,15 @@
 //! The GPUs that `--gpu` names, with their published peak figures.
 //!
-//! The H100, the A100 and the B200's attention are fitted to published runs. Everything else is
-//! assumed to sustain the same share of its peak as on the H100.
+//! The H100, the A100 and the B200's attention are fitted to published runs, and the H200 to our
+//! own. Everything else is assumed to sustain the same share of its peak as on the H100.
 
 use crate::estimate::Rates;
 
 /// The assumed bytes per second between two GPUs without NVLink, through PCIe and the host.
 const WITHOUT_NVLINK: f64 = 5e9;
+/// How much faster an H200 at 700 W computes than the H100s at 500 W of [`Rates::H100`], whose peak
+/// is the same. It is fitted to our pretraining of a quarter of Llama 8B, in bfloat16 and float8.
+const H200_SPEEDUP: f64 = 1.22;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct GpuModel {
@@ -137,6 +140,8 @@ impl GpuModel {
     pub fn rates(&self) -> Rates {
         let (h100, fitted) = (&GPUS[0], Rates::H100);
         let [half, float8, float32] = [0, 1, 2].map(|at| self.tflops[at] / h100.tflops[at]);
+        let speedup = if self.name == "H200" { H200_SPEEDUP } else { 1.0 };
+        let (half, float8) = (half * speedup, float8 * speedup);
         let [memory, nvlink] = [0, 1].map(|at| self.bandwidth[at] / h100.bandwidth[at]);
         let scaled = Rates {
             matmul: fitted.matmul * half,

@@ -55,6 +55,7 @@ fn job(random: &mut Random) -> (Costs, Conditions) {
         frozen: false,
         fast: false,
         quantized: false,
+        adapters: 0.0,
         fill: None,
     });
     let parallel = Parallel { tensor: random.pick(&[1, 1, 2]).min(ranks), ..Parallel::default() };

@@ -1,7 +1,8 @@
 //! The time of a step on GPUs, by a roofline: FLOPs and bytes over the rates of one GPU model.
 //!
 //! `chaos-tests/gpu/speed` prices a trace of the real programs with the same [`Rates`]. The
-//! constants here are fitted to that trace for Llama 8B.
+//! counts of bytes here are fitted to that trace for Llama 8B. A test of `elastic plan` compares
+//! the sum with steps that were measured on one H200.
 
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +26,14 @@ const SUSTAINED_BANDWIDTH: f64 = 0.88;
 /// How much longer attention takes when its backward pass is deterministic.
 const DETERMINISM: f64 = 1.13;
 /// Seconds in which the host launches the kernels and collectives of a unit, for a micro-batch.
+/// It is assumed: the host limited none of the timed jobs without adapters.
 const LAUNCH_SECONDS: f64 = 0.7e-3;
+/// The same for each LoRA adapter. It is fitted to LoRA and QLoRA of Llama 8B on an H200's host,
+/// whose steps varied by a fifth.
+const ADAPTER_LAUNCH_SECONDS: f64 = 0.55e-3;
+/// The tokens of a micro-batch from which its matmuls hide all the reading of their weights. It is
+/// assumed. Shorter ones hide less in proportion, as training on short chats on an H200 suggests.
+const HIDING_TOKENS: f64 = 2048.0;
 
 /// What a GPU and its links sustain: FLOP/s, bytes/s and seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
@@ -95,6 +103,9 @@ pub struct Kernels {
     /// leader only through the estimated time of a micro-batch.
     #[serde(skip)]
     pub quantized: bool,
+    /// The mean number of LoRA adapters in a block. It reaches the leader as `quantized` does.
+    #[serde(skip)]
+    pub adapters: f64,
     /// `None` for whole sequences. Only `elastic plan` sets it.
     #[serde(skip)]
     pub fill: Option<Fill>,
@@ -222,9 +233,18 @@ impl Estimator {
     pub(crate) fn kernel_time(&self, mesh: Mesh, work: &Kernels, rates: &Rates) -> StepTime {
         let stages = (0..mesh.stages).map(|stage| self.stage_time(mesh, stage, work, rates));
         let mut time = stages.max_by(|a, b| a.total().total_cmp(&b.total())).unwrap_or_default();
-        let units = self.units(mesh, 0).len() as f64 * f64::from(self.turns(mesh));
-        time.launches = (LAUNCH_SECONDS * units - time.total()).max(0.0);
+        let host = self.launch_seconds(mesh, work) * f64::from(self.turns(mesh));
+        time.launches = (host - time.total()).max(0.0);
         time
+    }
+
+    /// The time in which the first stage's host launches a micro-batch, on any GPU.
+    fn launch_seconds(&self, mesh: Mesh, work: &Kernels) -> f64 {
+        let blocks = self.chunks_of(mesh, 0).into_iter().flat_map(|chunk| chunk.blocks);
+        // Recomputation repeats the forward pass, which has a third of an adapter's kernels.
+        let share = |keeps: Keeps| if keeps == Keeps::Input { 4.0 / 3.0 } else { 1.0 };
+        let adapters = work.adapters * blocks.map(share).sum::<f64>();
+        LAUNCH_SECONDS * self.units(mesh, 0).len() as f64 + ADAPTER_LAUNCH_SECONDS * adapters
     }
 
     fn stage_time(&self, mesh: Mesh, stage: u32, work: &Kernels, rates: &Rates) -> StepTime {
@@ -245,6 +265,8 @@ impl Estimator {
         let passes = if work.frozen { 2.0 } else { 3.0 };
         let weights = (passes * blocks + recomputed) * active + passes * head * model.head.part(1);
         let flops = 2.0 * tokens * weights / tensor;
+        let exposed_reads = (turns - tokens / HIDING_TOKENS).max(0.0);
+        let weight_bytes = exposed_reads * element_bytes * weights / tensor;
         // Two matmuls over half of the sequence, and five in the backward pass.
         let scores = 2.0 * tokens * fill.context * model.facts.queries as f64 / tensor;
         let (matmul, attention) = match (element_bytes == F32, work.fast) {
@@ -264,10 +286,12 @@ impl Estimator {
             + self.held(mesh, stage) * UPDATE_BYTES
             + dequantized * (NF4_BYTES + element_bytes)
             + work.float8 * casts;
+        let bandwidth = SUSTAINED_BANDWIDTH * rates.memory;
         StepTime {
-            matmuls: flops * (work.float8 / rates.float8 + (1.0 - work.float8) / matmul),
+            matmuls: flops * (work.float8 / rates.float8 + (1.0 - work.float8) / matmul)
+                + weight_bytes / bandwidth,
             attention: scores * (3.5 * blocks + recomputed) / attention,
-            other_kernels: bytes / (SUSTAINED_BANDWIDTH * rates.memory),
+            other_kernels: bytes / bandwidth,
             ..StepTime::default()
         }
     }
