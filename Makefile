@@ -76,7 +76,6 @@ help:
 	@echo "make gpu-bundle   write dist/gpu-check.tar.xz, which checks a GPU machine without a network"
 	@echo "make test-gpu   run that check here, and the tests for several GPUs"
 	@echo "make bench-gpu   estimate the speed of Llama 8B on H100s, without a GPU"
-	@echo "make bench-finetune   estimate fine-tunes on GPUs against stock TRL, without a GPU"
 	@echo "make bench-finetune-cpu   time a fine-tune of SmolLM2-135M on a CPU against stock TRL"
 	@echo "make test-object-store   run the tests of buckets against moto and MinIO on this machine"
 	@echo "make test-slurm   run the Slurm example on a real Slurm on this machine (needs root)"

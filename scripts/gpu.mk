@@ -1,6 +1,6 @@
 # The GPU targets of the Makefile: CUDA=1, train-1b, train-standin, bench-*, gpu-bundle and test-gpu.
 
-.PHONY: train-1b standin train-standin bench-gpu gpu-bundle test-gpu site bench-finetune bench-finetune-cpu
+.PHONY: train-1b standin train-standin bench-gpu gpu-bundle test-gpu site bench-finetune-cpu
 
 # $(call default,KEY,VALUE) is an argument of `elastic run`, unless RUN sets that key.
 default = $(if $(filter --$(1) --$(1)=%,$(RUN)),,--$(1)=$(2))
@@ -42,9 +42,7 @@ on_standin = env -u CUDA_VISIBLE_DEVICES \
 	LD_LIBRARY_PATH=$(standin)$${LD_LIBRARY_PATH:+:$$LD_LIBRARY_PATH}
 speed = $(ELASTIC_TEST_PYTHON) -B chaos-tests/gpu/speed/speed.py --elastic $(elastic)
 site = $(abspath $(CARGO_TARGET_DIR))/release/site
-finetune = PYTHONPATH=$(site) ELASTIC_PYTHON=$(ELASTIC_TEST_PYTHON) \
-	$(ELASTIC_TEST_PYTHON) -B chaos-tests/gpu/speed/comparison.py $(1) --elastic $(elastic) $(SPEED)
-# Further arguments of speed.py or comparison.py, for bench-* and test-gpu.
+# Further arguments of speed.py or finetune_cpu.py, for bench-* and test-gpu.
 SPEED ?=
 
 train-1b: data
@@ -73,11 +71,9 @@ site: setup venv
 	ln -s ../../libelastic_native.so $(site)/_elastic/native.abi3.so
 	ln -s ../../../elastic $(site)/_elastic/bin/elastic
 
-bench-finetune: site
-	$(call finetune,estimate)
-
 bench-finetune-cpu: site
-	$(call finetune,time)
+	PYTHONPATH=$(site) ELASTIC_PYTHON=$(ELASTIC_TEST_PYTHON) $(ELASTIC_TEST_PYTHON) -B \
+		chaos-tests/gpu/speed/finetune_cpu.py --elastic $(elastic) $(SPEED)
 
 gpu-bundle: wheel
 	@scripts/gpu_bundle.sh

@@ -32,8 +32,6 @@ API int cuGetExportTable(void **table) { return *table = nullptr, NOT_FOUND; }
 
 struct Function {
   std::string name;
-  // How many 64-bit parameters it starts with. That is all of them in our own kernels.
-  size_t words = 0;
 };
 
 // A module is its PTX, or empty for machine code.
@@ -44,17 +42,10 @@ API int cuModuleGetFunction(Function **function, const std::string *module, cons
   size_t at = module->find(".entry " + std::string(name) + "(");
   if (!module->empty() && at == module->npos) return NOT_FOUND;
   *function = new Function{name};
-  size_t end = module->find(')', at);
-  while ((at = module->find(".param ", at)) < end && module->compare(at, 11, ".param .u64") == 0) {
-    (*function)->words++;
-    at++;
-  }
   return context_error();
 }
 API int cuLaunchKernel(const Function *function, unsigned x, unsigned y, unsigned z, unsigned block_x,
-                       unsigned block_y, unsigned block_z, unsigned, Handle stream,
-                       const uint64_t *const *arguments) {
-  if (null_cuda_on_arguments && arguments) null_cuda_on_arguments(arguments, function->words);
+                       unsigned block_y, unsigned block_z, unsigned, Handle stream) {
   return launch(function->name.c_str(), {x, y, z}, {block_x, block_y, block_z}, stream);
 }
 USES_CONTEXT(cuFuncSetAttribute)

@@ -145,7 +145,6 @@ static void download(void *to, size_t bytes) {
   memset(to, is_spoiled.exchange(false) ? 0x3f : 0, bytes);
   if (wanted && sscanf(wanted, "%zux%ld", &count, &value) == 2 && bytes == count * sizeof value)
     std::fill_n(static_cast<int64_t *>(to), count, value);
-  if (null_cuda_on_download) null_cuda_on_download(to, bytes);
 }
 
 int copy(void *to, const void *from, size_t bytes, Handle stream) {

@@ -43,7 +43,7 @@ COMPUTE_BOUND = ("attention", "mm", "matmul", "conv2d", "convolution", "linear")
 
 
 class Totals(defaultdict[tuple[str, str], float]):
-    """Sums by quantity and name. They are linear in the layers, so they can be extrapolated."""
+    """Sums by quantity and name."""
 
     def __init__(self) -> None:
         super().__init__(float)

@@ -66,14 +66,9 @@ class Benchmark:
         return self.trace(f"{row}-off", job.having(off)).plus(1, cost, Totals())
 
     def estimate(self, row: str) -> Json:
-        planned = self.job("fast" if row == "pytorch" else row).plan()
+        planned = self.job(row).plan()
         rates, rate = (planned["estimated_step"][key] for key in ("rates", "tokens_per_s_per_gpu"))
-        if row == "pytorch":
-            from torch_llama import trace
-
-            one, two = (second_step(trace(layers, self.options.gpus), rates) for layers in (1, 2))
-            step = one.plus(planned["layers"] - 1, two, one)
-        elif row.endswith(COPIES):
+        if row.endswith(COPIES):
             step = self.with_copies(row)
         else:
             step = self.trace(row, self.job(row))
@@ -82,7 +77,7 @@ class Benchmark:
         return {
             "seconds": seconds,
             "tokens_per_s_per_gpu": rate * planned["estimated_step"]["seconds"] / seconds,
-            "planned_tokens_per_s_per_gpu": None if row == "pytorch" else rate,
+            "planned_tokens_per_s_per_gpu": rate,
             "launches": round(step.sum("launches")),
             "matmul_flops": step["flops", "matmuls"],
             "attention_flops": step["flops", "attention"],
@@ -131,10 +126,7 @@ def report(title: str, results: dict[str, Json]) -> None:
     columns = [column for column in COLUMNS if any(column[1] in row for row in results.values())]
     print(f"{title}\n\n{'':14}", *(name for name, _, _ in columns), sep="  ")
     for row, result in results.items():
-        cells = (
-            ("" if result[key] is None else f"{result[key] / unit:,.0f}").rjust(len(name))
-            for name, key, unit in columns
-        )
+        cells = (f"{result[key] / unit:,.0f}".rjust(len(name)) for name, key, unit in columns)
         print(f"{row:14}", *cells, sep="  ")
     for row, result in results.items():
         if costs := list(result.get("seconds_by_cost", {}).items())[:LARGEST_COSTS]:
@@ -151,7 +143,7 @@ def main() -> int:
     parser.add_argument("mode", choices=["estimate", "time"])
     parser.add_argument("--elastic", type=Path, required=True, help="the program")
     parser.add_argument("--gpus", type=int, default=8)
-    parser.add_argument("--rows", help=f"some of {','.join(ROWS)},pytorch")
+    parser.add_argument("--rows", help=f"some of {','.join(ROWS)}")
     parser.add_argument("--steps", type=int, default=20, help="steps that are timed")
     parser.add_argument("--traces", type=Path, help="keep traces here, and reuse those there")
     parser.add_argument("--json", action="store_true", help="print every count, as JSON")
@@ -164,7 +156,7 @@ def main() -> int:
     possible = ROWS if options.gpus > 1 else [*ONE_NODE]
     if is_estimate:
         # The models of the other rows do not follow the keys.
-        possible = [*ONE_NODE] if keys else [*ROWS, "pytorch"]
+        possible = [*ONE_NODE] if keys else ROWS
     rows = options.rows.split(",") if options.rows else possible
     rows = ["ordered-copies" if row == "peer-copies" else row for row in rows]  # Its former name.
     if odd := [row for row in rows if row not in possible]:

@@ -88,7 +88,6 @@ fn campaign_the_plan_agrees_with_the_trace_of_llama_8b() {
         let ratio = rate(row, "planned_tokens_per_s_per_gpu") / rate(row, "tokens_per_s_per_gpu");
         assert!((0.9..1.1).contains(&ratio), "{row}: {rows:#}");
     }
-    assert_eq!(rate("pytorch", "matmul_flops"), rate("fast", "matmul_flops"));
 }
 
 #[test]
