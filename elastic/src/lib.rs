@@ -10,5 +10,5 @@ mod http;
 mod launch;
 pub mod version;
 
-use common::{console, exit, log, scratch};
+use common::{console, exit, log};
 use config::{dataset, machine};

@@ -2,7 +2,7 @@
 
 use std::{fmt::Display, io, path::Path, sync::Arc};
 
-use job::unstable::JobState;
+use job::{failure::FailureKind, unstable::JobState};
 
 /// How an agent ended.
 #[derive(Clone, Debug)]
@@ -13,6 +13,8 @@ pub struct Ended {
     pub state: Option<Arc<JobState>>,
     /// Whether this node spoke for the group at the end: it led, or it held rank 0.
     pub speaks: bool,
+    /// The kind of the cause of an [`Outcome::Fenced`], [`Outcome::Refused`] or [`Outcome::Failed`].
+    pub kind: FailureKind,
 }
 
 /// Why an agent ended.

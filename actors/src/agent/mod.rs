@@ -21,7 +21,10 @@ pub(crate) mod joining;
 pub(crate) mod options;
 pub(crate) mod processes;
 
-pub use admin::{AdminError, Response, Status, TokenLine, TokenRequest, WorkerStatus, remote};
+pub use admin::{
+    AdminError, Request, Response, Status, TokenLine, TokenRequest, WorkerStatus, remote, request,
+    request_blocking,
+};
 pub use ending::{Error, Outcome, Wish};
 pub use folder::{checkpoints, ledger};
 pub use options::{Options, Proposal, discovery::Script};

@@ -3,13 +3,22 @@
 //! that draws time, disks and links from one seed (a simulated world) runs the
 //! very code that thousands of machines do, the same way twice.
 
-use std::{sync::{mpsc::Receiver, Arc}, time::{Duration, Instant}};
+use std::{
+    sync::{Arc, mpsc::Receiver},
+    time::{Duration, Instant},
+};
 
-use parking_lot::{Mutex, MutexGuard};
 use job::{StoreId, replicated::StateMachine};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
-use super::{disk::LogWriter, handle::{AppliedReceiver, Handle, Tickets}, member::{self, Input, Made, Member, Parts}, store::{Loaded, Write}, Error, Founding, Options, Outbound};
+use super::{
+    Error, Founding, Options, Outbound,
+    disk::LogWriter,
+    handle::{AppliedReceiver, Handle, Tickets},
+    member::{self, Input, Made, Member, Parts},
+    store::{Loaded, Write},
+};
 
 /// Messages that a turn may leave for others; more are lost, as on a full link.
 const OUTBOX: usize = 4096;
@@ -110,7 +119,6 @@ impl VirtualDisk {
         inner.content = Loaded::first(&founding);
         inner.founding = Some(founding);
     }
-
 }
 
 impl LogWriter for VirtualDisk {

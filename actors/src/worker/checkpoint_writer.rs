@@ -63,7 +63,7 @@ impl Actor for CheckpointWriter {
         // The training state is intact, so a panic costs only this save.
         let written = written.await.unwrap_or_else(|_| Err("the writing thread panicked".into()));
         drop(upload);
-        self.0.handle(Input::Written(save.report(written, stall).into()));
+        self.0.handle(Input::Written(save.report(written, stall)));
         Ok(())
     }
 }

@@ -535,8 +535,8 @@ impl Device {
         };
         let late = last.iter().find_map(missing).filter(|_| self.thread.driver.is_aborted());
         let blamed = match error {
-            collective::Error::PeerLost { rank, .. } => std::slice::from_ref(rank),
-            collective::Error::Deadline { waiting_for, .. } => waiting_for,
+            transport::collective::Error::PeerLost { rank, .. } => std::slice::from_ref(rank),
+            transport::collective::Error::Deadline { waiting_for, .. } => waiting_for,
             _ => &[],
         };
         Failure::Collective {

@@ -3,16 +3,27 @@
 //! The `Rank` actor and the device thread share the protocol under a lock, so a step goes from
 //! one operation to the next without a thread switch. Nothing blocks under that lock.
 
-use std::{sync::{Arc, mpsc as blocking}, time::Duration};
+use std::{
+    sync::{Arc, mpsc as blocking},
+    time::Duration,
+};
 
-use parking_lot::{Mutex, MutexGuard};
 use job::{plan::Plan, unstable::FromWorker};
 use job_types::place as log_context;
+use parking_lot::{Mutex, MutexGuard};
 use ractor::ActorRef;
 use tokio::sync::mpsc;
 use transport::collective::{AbortHandle, Recorder, State, unstable::PeerWatch};
 
-use super::{Monitor, background::{Connecting, Dialer}, protocol::{Operation, Protocol, Sample, io::{Effect, Input}}, rank};
+use super::{
+    Monitor,
+    background::{Connecting, Dialer},
+    protocol::{
+        Operation, Protocol, Sample,
+        io::{Effect, Input},
+    },
+    rank,
+};
 use crate::clock;
 
 /// Reports that may wait for the agent. Half of the queue is reserved for those that can be

@@ -105,9 +105,9 @@ pub struct BuildError {
     pub why: String,
 }
 
-impl From<String> for BuildError {
-    fn from(why: String) -> Self {
-        Self { kind: FailureKind::Other, why }
+impl<T: Into<String>> From<T> for BuildError {
+    fn from(why: T) -> Self {
+        Self { kind: FailureKind::Other, why: why.into() }
     }
 }
 

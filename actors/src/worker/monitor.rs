@@ -1,9 +1,15 @@
 //! How a trainer shows that it is making progress (LIVE-3).
 
-use std::{sync::{Arc, atomic::{AtomicBool, AtomicU64, Ordering}}, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
-use parking_lot::{Mutex, MutexGuard};
 use job::{pipeline::Action, unstable::FromWorker};
+use parking_lot::Mutex;
 use ractor::ActorRef;
 use tokio::sync::mpsc;
 
@@ -119,5 +125,4 @@ impl Monitor {
         let old = std::mem::replace(&mut *self.0.stages.lock(), Stages { actors, active: None });
         old.actors.iter().for_each(|stage| stage.stop(None));
     }
-
 }

@@ -275,7 +275,10 @@ mod tests {
     }
 
     impl Factory for UnusedFactory {
-        fn build(self, _: &Start) -> Result<(Box<dyn Trainer>, Settings), String> {
+        fn build(
+            self,
+            _: &Start,
+        ) -> Result<(Box<dyn Trainer>, Settings), crate::worker::BuildError> {
             Err("unused".into())
         }
     }

@@ -60,7 +60,7 @@ fn hardware_of(
         auto: fixed.is_none(),
         max_round: 1 << random.range(0, 5),
         turn: Some(random.range(1, 50) as f64 * speeds.turn),
-        ..Model::new(llama_8b(sharding, ranks).into())
+        ..Model::new(llama_8b(sharding, ranks))
     };
     // Two ranks have room for one copy each, and three for two.
     let machine = Machine::new(ranks, Some(random.range(40, 400) << 30), 250 << 30);

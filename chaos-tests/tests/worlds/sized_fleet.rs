@@ -132,11 +132,8 @@ impl Setup {
         let link = state * f64::from(ranks) / (volume.transfer as f64 / 1e6);
         let turns = 64.0 / self.settings.nodes as f64;
         let speeds = Speeds { turn: self.settings.step_micros as f64 / 1e6 / turns, link };
-        let model = Model {
-            gpu: Some(GpuOptions::default()),
-            turn: Some(speeds.turn),
-            ..Model::new(run.into())
-        };
+        let model =
+            Model { gpu: Some(GpuOptions::default()), turn: Some(speeds.turn), ..Model::new(run) };
         Arc::new(Hardware { costs: Costs::new(model, machine, parallel, None), speeds })
     }
 

@@ -14,7 +14,7 @@ use nix::{
     },
     unistd::Pid,
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::{Cluster, Nodes, Target, nodes::node_name, record::newest_line};
 

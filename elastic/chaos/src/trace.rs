@@ -176,11 +176,16 @@ impl Row {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scenario::Fault;
+    use crate::scenario::fault::Fault;
 
     fn scaled(text: &str, nodes: usize, notice: Option<Time>) -> (usize, Vec<String>) {
-        let scenario =
-            Trace::parse(text).unwrap().scenario(nodes, Duration::from_secs(60), notice, 1);
+        let scenario = crate::Scenario::from_trace(
+            &Trace::parse(text).unwrap(),
+            nodes,
+            Duration::from_secs(60),
+            notice,
+            1,
+        );
         let line = |f: &Fault| format!("{:?} {} {}", f.at.unwrap().0, f.kind, f.node.unwrap());
         (scenario.nodes, scenario.faults.iter().map(line).collect())
     }

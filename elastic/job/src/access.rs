@@ -67,7 +67,7 @@ struct Success {
 }
 
 /// A node's probes, on the leader's clock.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Probes {
     access: Access,
     /// While this node fails: another node's successful probe that began after the first failure.

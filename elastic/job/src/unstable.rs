@@ -22,7 +22,7 @@ pub use crate::{
     },
     vocabulary::{
         AgentMessage, Broken, Command, Decision, Event, FinalChecksums, FromWorker, Heartbeat,
-        ReplicatedJob, SaveKey, ToWorker, Upload, UploadPace,
+        ReplicatedJob, SaveKey, ToWorker, Upload, UploadPace, Welcome,
     },
 };
 

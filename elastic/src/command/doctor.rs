@@ -30,7 +30,7 @@ use crate::exit::Exit;
 /// Arguments of `elastic doctor`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "Every setting is also a flag, as with `elastic run`.")]
-pub struct DoctorArgs {
+pub(crate) struct DoctorArgs {
     /// Configuration file or script of the job.
     #[arg(value_name = "CONFIG", conflicts_with = "cluster")]
     config: Option<PathBuf>,

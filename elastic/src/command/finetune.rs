@@ -123,7 +123,7 @@ pub(super) fn instead_of(command: &str) -> Option<String> {
 pub(super) fn pretrain(arguments: Vec<String>) -> Result<Exit, ExitError> {
     if arguments == ["list"] {
         print(&String::from_iter(litgpt_names().map(|name| format!("{name}\n"))));
-        return Ok(Exit::Finished.into());
+        return Ok(Exit::Finished);
     }
     run_as(arguments, Vec::new(), /* finetunes */ false)
 }
@@ -171,7 +171,7 @@ fn run_as(
         if finetunes { ("finetune", "checkpoint_dir") } else { ("pretrain", "model_name") };
     let mut run = match parse(&run_line, &|flag| Some(unknown_flag(command, flag))) {
         Ok(Command::Run(run)) => run,
-        other => return Ok(other.err().unwrap_or(Exit::Usage).into()),
+        other => return Ok(other.err().unwrap_or(Exit::Usage)),
     };
     // A supervisor leaves the translation, which may need the hub, to its node.
     if run.supervises() {

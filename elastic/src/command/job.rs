@@ -91,7 +91,7 @@ impl<'a> Agents<'a> {
     /// The status of the first agent that answers.
     pub(super) fn status(&mut self) -> Result<Box<Status>, Unanswered> {
         match self.try_ask(&Request::Status)? {
-            Response::Status(status) => Ok(Box::new((*status).into())),
+            Response::Status(status) => Ok(Box::new((*status))),
             _ => {
                 let remote = Absence::Error(anyhow!("the agent sent an unexpected response"));
                 Err(Unanswered { local: None, remote })
@@ -168,7 +168,7 @@ fn local_others(dump: &Path, first: &Status) -> Vec<Status> {
             continue;
         }
         if let Ok(Response::Status(status)) = request_blocking(&folder, &Request::Status) {
-            all.push((*status).into());
+            all.push((*status));
         }
     }
     all

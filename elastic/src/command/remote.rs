@@ -247,7 +247,7 @@ impl Remote {
             self.runtime.block_on(request_remote(&self.client.at(address), &Request::Status))
         };
         let answers = nodes.filter_map(|(_, node)| match ask(node.address) {
-            Ok(Response::Status(status)) => Some((*status).into()),
+            Ok(Response::Status(status)) => Some((*status)),
             _ => None,
         });
         answers.collect()

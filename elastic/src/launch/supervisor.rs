@@ -82,13 +82,13 @@ pub(crate) fn supervise(args: &RunArgs) -> Exit {
     {
         let path = path.display();
         let why = format!("--restart reads {path} at each start: save it as a regular file");
-        return fail(Exit::Usage, &why).into();
+        return fail(Exit::Usage, &why);
     }
     if let Err(error) = interrupts::listen() {
-        return fail(Exit::Failed, &describe(error)).into();
+        return fail(Exit::Failed, &describe(error));
     }
     run().unwrap_or_else(|error| {
-        fail(Exit::Failed, &format!("--restart: cannot run the node: {error}")).into()
+        fail(Exit::Failed, &format!("--restart: cannot run the node: {error}"))
     })
 }
 
@@ -125,7 +125,7 @@ fn run() -> io::Result<Exit> {
         let until = Instant::now() + pause;
         while Instant::now() < until {
             if interrupts::count() > 0 {
-                return Ok(Exit::Left.into());
+                return Ok(Exit::Left);
             }
             thread::sleep(POLL);
         }
@@ -168,8 +168,8 @@ fn wait(mut node: Child) -> io::Result<ExitStatus> {
 fn status_of(exit: ExitStatus) -> Exit {
     match exit.code() {
         // The signal came before the node had a handler.
-        None if interrupts::count() > 0 => Exit::Left.into(),
-        code => code.and_then(Exit::of_node).unwrap_or(Exit::Failed.into()),
+        None if interrupts::count() > 0 => Exit::Left,
+        code => code.and_then(Exit::of_node).unwrap_or(Exit::Failed),
     }
 }
 

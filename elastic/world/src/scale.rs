@@ -19,7 +19,7 @@ use actors::{
 use job::{
     Era, Generation, Incarnation, JobId, NodeId, Step, StoreId, WorkerId, codec,
     leader::Moment,
-    plan::{Member, Plan, Purpose, Restore, Seal, Stop, Timestamp, WorkerRef},
+    plan::{Member, Plan, Restore, Seal, Timestamp, WorkerRef},
     replicated::StateMachine,
     report::{Digests, ResumeTiming},
     shares::Shares,
@@ -360,8 +360,8 @@ impl Scale {
                     self.later(after, Happens::Told { to, from: node, message });
                 }
             }
-            Effect::Tell(worker, ToWorker::Plan(assignment)) => {
-                let sealed = self.cluster.sealed(node, worker, assignment.plan.generation);
+            Effect::Tell(worker, ToWorker::Plan { plan, .. }) => {
+                let sealed = self.cluster.sealed(node, worker, plan.generation);
                 let message = FromWorker::Sealed(sealed);
                 let after = self.random.range(100, 2_000);
                 self.later(after, Happens::Worker { node, worker, message });
@@ -439,7 +439,7 @@ impl Scale {
             return;
         }
         if !is_seal {
-            for report in &mut self.heartbeats[node].report.workers {
+            for report in &mut self.heartbeats[node].workers {
                 report.sealed = Some(self.cluster.sealed(node, report.worker, generation));
             }
             let after = self.random.range(100, 2_000);

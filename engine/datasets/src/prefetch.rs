@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 
 use crate::Error;
 
@@ -102,7 +102,7 @@ impl Prefetcher {
         for &sample in samples {
             let started = Instant::now();
             loop {
-                let state = self.0.state.lock();
+                let mut state = self.0.state.lock();
                 if state.done.contains_key(&sample) {
                     break;
                 }

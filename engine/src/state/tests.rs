@@ -16,7 +16,7 @@ fn a_copy_gets_the_bits_of_its_owner_on_any_number_of_threads() {
     let declare = |name, rows| Declaration::new(name, &[rows, 999], Split::Rows, Initial::Zeros);
     let layout = Arc::new(Layout::new([declare("a", 1200), declare("b", 7)]).unwrap());
     let portions = [Portion::new(layout.params().iter().map(|of| of.range())), Portion::default()];
-    let rule = Optimizers::new(&Default::default(), &Default::default(), &layout);
+    let rule = Optimizers::new(&Default::default(), &layout);
     let rule = Arc::new(rule.unwrap());
     let step = Update { lr: 1e-3, number: 1, scale: 0.5, clip: 0.25, decay: true };
     let fill = |gradient: &Sharded| {

@@ -1,14 +1,13 @@
 //! The engine's device options on the CPU. `chaos-tests/gpu` tests them on GPUs.
 
 use engine::{
-    Config, Device, Engine,
+    Config, Engine,
     config::{Parallel, Reduction, Sharding},
 };
 
 use crate::{
     loopback::mesh,
     support::{config, dataset, place, step, token},
-    trajectory::quiet,
 };
 
 #[test]

@@ -14,7 +14,7 @@
 use std::collections::VecDeque;
 
 use hmac::{Hmac, Mac};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use quinn::ConnectionId;
 use sha2::Sha256;
 

@@ -21,7 +21,7 @@ use std::{
 };
 
 use job_types::StoreId;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::net::sockopt;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

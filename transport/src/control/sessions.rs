@@ -13,7 +13,7 @@ use std::{
 };
 
 use job_types::{Incarnation, StoreId};
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::RwLock;
 use quinn::Connection;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 

@@ -109,10 +109,6 @@ impl Shutdown {
         self.exit.is_some()
     }
 
-    pub(super) fn kind(&self) -> FailureKind {
-        self.exit.as_ref().map_or(FailureKind::Other, |exit| exit.kind)
-    }
-
     /// The outcome when the job goes on without this process.
     pub(super) fn evicted(&self, kind: FailureKind, cause: &str, refused: bool) -> Outcome {
         match (refused, self.is_leaving || kind == FailureKind::Left) {
@@ -198,7 +194,7 @@ impl Shutdown {
         self.has_exited = true;
         let state = (cx.raft.applied > 0 && !self.is_outdated).then(|| Arc::clone(&cx.job));
         let speaks = exit.prints_summary && !self.is_outdated;
-        cx.emit(Effect::Exit(Some(Ended { outcome, state, speaks })));
+        cx.emit(Effect::Exit(Some(Ended { kind: exit.kind, outcome, state, speaks })));
     }
 }
 

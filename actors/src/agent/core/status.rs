@@ -4,7 +4,6 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use job::{
     NodeId,
-    failure::FailureKind,
     incident::LastStep,
     plan::Timestamp,
     report::WorkerReport,

@@ -58,17 +58,17 @@ impl Host {
         let ended = match exited.await {
             Ok(mut era) => {
                 let ended = era.take_ending().await;
-                if let Some(ended) = &ending {
+                if let Some(ended) = &ended {
                     era.history.close(&era.core, ended.speaks).await;
                 }
                 self.commands = era.commands.map(|commands| commands.swap_backlog(&mut era.core));
-                self.previous = ending.is_none().then_some((actor, era.core));
-                ending
+                self.previous = ended.is_none().then_some((actor, era.core));
+                ended
             }
             // The actor failed, which killed its workers. The job treats that as a lost node.
             Err(_) => {
                 let outcome = Outcome::Fenced("its agent panicked".into());
-                Some(Ended { outcome, state: None, speaks: false })
+                Some(Ended { outcome, state: None, speaks: false, kind: Default::default() })
             }
         };
 

@@ -61,7 +61,12 @@ async fn serve_eras(
         let entered = match entered {
             ControlFlow::Continue(entered) => entered,
             ControlFlow::Break(outcome) => {
-                let ended = Ended { outcome, state: None, speaks: options.founds };
+                let ended = Ended {
+                    outcome,
+                    state: None,
+                    speaks: options.founds,
+                    kind: Default::default(),
+                };
                 return Ok(ended);
             }
         };
@@ -78,7 +83,7 @@ async fn serve_eras(
         {
             _ = notices
                 .try_send(Notice::Warning("the ledger says that the job is finished".into()));
-            return Ok(Ended { outcome: Outcome::Finished, ..ended });
+            return Ok(Ended { outcome: Outcome::Finished, kind: Default::default(), ..ended });
         }
         let Some(state) = ended.state.clone() else { return Ok(ended) };
         let retries = matches!(ended.outcome, Outcome::Failed(..)) && policy.retries(&state);

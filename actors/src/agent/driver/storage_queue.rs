@@ -3,11 +3,20 @@
 
 use std::{collections::VecDeque, net::SocketAddr, sync::Arc, thread, time::Duration};
 
-use parking_lot::Mutex;
 use dcp::Folder;
 use job::{NodeId, unstable::BUCKET_INTERVAL};
+use parking_lot::Mutex;
 
-use crate::{agent::{core::{AgentCore, io::Input}, folder::{meeting, storage::{SharedFolder, Task, TaskResult}}}, clock};
+use crate::{
+    agent::{
+        core::{AgentCore, io::Input},
+        folder::{
+            meeting,
+            storage::{SharedFolder, Task, TaskResult},
+        },
+    },
+    clock,
+};
 
 /// How often a follower with a lease reads a bucket's ledger. The follower cannot miss a newer era:
 /// the leader would find that era and stop renewing leases (LG-3).
@@ -124,8 +133,7 @@ impl StorageQueue {
         let cache = Arc::clone(&self.peers);
         let list = move || {
             let peers = folder.peers_of(&node);
-            *cache.lock() =
-                (peers, clock::now() + PEERS_INTERVAL);
+            *cache.lock() = (peers, clock::now() + PEERS_INTERVAL);
         };
         if thread::Builder::new().name("list peers".into()).spawn(list).is_ok() {
             *expires_at = Duration::MAX;

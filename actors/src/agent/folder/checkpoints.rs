@@ -13,7 +13,6 @@ use dcp::{
 use job::{Era, Generation, Step, codec, state::CheckpointRecord, unstable::JobState};
 
 use super::ledger::{Marks, append_once, append_unless, overtaken};
-pub use crate::compat::storage::assemble;
 
 /// A committed checkpoint as the ledger has it.
 pub(super) fn commit_of(

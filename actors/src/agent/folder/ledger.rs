@@ -19,7 +19,6 @@ use job::{
 use transport::control::{Fingerprint, JoinToken};
 
 use super::{checkpoints, settings::Settings};
-pub use crate::compat::agent::succeed;
 pub(crate) use marks::{Marks, load_marks, record_promotion};
 pub(crate) use restore::{is_of_job, restore};
 

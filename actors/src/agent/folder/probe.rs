@@ -2,9 +2,9 @@
 
 use std::{io::ErrorKind, time::Duration};
 
-use parking_lot::Mutex;
 use dcp::Folder;
 use job::unstable::{BUCKET_INTERVAL, JobState};
+use parking_lot::Mutex;
 
 use super::{ledger, sidecar};
 use crate::clock;

@@ -7,7 +7,7 @@ use std::{
 };
 
 use dcp::Folder;
-use job::{StoreId, codec, message::Welcome};
+use job::{StoreId, codec, unstable::Welcome};
 use tokio::task::JoinSet;
 use transport::control::{Control, Fingerprint, JoinError, JoinToken};
 

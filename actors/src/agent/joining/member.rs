@@ -4,8 +4,8 @@ use std::{collections::HashMap, path::PathBuf, sync::Arc};
 
 use job::{
     StoreId, codec,
-    message::Welcome,
     timeouts::Timeouts,
+    unstable::Welcome,
     unstable::{Event, JobState, ReplicatedJob},
 };
 use tokio::sync::{broadcast, mpsc, watch};

@@ -4,11 +4,11 @@ use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf, time::Duration}
 
 use job::{
     NodeId, codec,
-    message::Welcome,
     reforming::{Begun, LOST_QUORUM},
     replicated::StateMachine,
     timeouts::Timeouts,
     unstable::JobState,
+    unstable::Welcome,
 };
 use tokio::task::JoinSet;
 use transport::control::{Authority, Control, Identity, JoinError, JoinToken};

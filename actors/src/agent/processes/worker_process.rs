@@ -4,16 +4,34 @@
 
 mod collector;
 
-use std::{os::unix::process::ExitStatusExt, path::{Path, PathBuf}, process::{Child, ExitStatus}, sync::{Arc, mpsc::SyncSender}};
+use std::{
+    os::unix::process::ExitStatusExt,
+    path::{Path, PathBuf},
+    process::{Child, ExitStatus},
+    sync::{Arc, mpsc::SyncSender},
+};
 
+use job::{
+    WorkerId,
+    unstable::{FromWorker, ToWorker},
+};
 use parking_lot::Mutex;
-use job::{WorkerId, unstable::{FromWorker, ToWorker}};
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef};
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::{oom::OomMonitor, spawner::{self, Program, Started}, supervisor::{Report, Supervisor}};
-use crate::{agent::core::io::{Death, WorkerEvent}, clock, lifeline::Lifeline, observer::stacks::{Cause, printable}, pipe};
+use super::{
+    oom::OomMonitor,
+    spawner::{self, Program, Started},
+    supervisor::{Report, Supervisor},
+};
+use crate::{
+    agent::core::io::{Death, WorkerEvent},
+    clock,
+    lifeline::Lifeline,
+    observer::stacks::{Cause, printable},
+    pipe,
+};
 use collector::{Order, Place};
 
 pub(super) struct WorkerProcess;
@@ -341,11 +359,10 @@ impl State {
 
 /// Waits without the lock, so that the process can still be killed.
 fn reap(child: &Mutex<Child>) -> std::io::Result<ExitStatus> {
-    let lock = || child.lock();
-    let pid = Pid::from_child(&.lock());
+    let pid = Pid::from_child(&child.lock());
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
     rustix::io::retry_on_intr(|| waitid(WaitId::Pid(pid), options))?;
-    .lock().wait()
+    child.lock().wait()
 }
 
 /// The exit code of the dynamic loader when a library is missing.

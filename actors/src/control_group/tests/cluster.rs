@@ -1,13 +1,21 @@
 //! The world of the tests: members, their directories, and the links between.
 
-use std::{collections::{BTreeMap, BTreeSet}, path::PathBuf, sync::Arc, time::{Duration, Instant}};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
-use parking_lot::Mutex;
 use job::{JobId, replicated::StateMachine, voters::Change};
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 
-use crate::control_group::{AppliedReceiver, ChangeError, ControlGroup, Founding, Handle, Options, Outbound, Role, Status, Store};
+use crate::control_group::{
+    AppliedReceiver, ChangeError, ControlGroup, Founding, Handle, Options, Outbound, Role, Status,
+    Store,
+};
 
 /// A state that shows every lost, doubled and reordered command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -214,4 +222,3 @@ pub(super) async fn until<T>(mut look: impl FnMut() -> Option<T>) -> T {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
-

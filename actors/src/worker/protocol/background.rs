@@ -206,7 +206,7 @@ mod tests {
             Input::Agent(ToWorker::Lease { until_micros: 10_000_000 }),
             plan(1, Stop::Now),
             Input::Done(Ok(Output::Holding(None, Shard::WHOLE))),
-            Input::Agent(ToWorker::Seal { seal, leavers: None }),
+            Input::Agent(ToWorker::Seal { seal, leavers: Vec::new() }),
             done(),
             done(),
             done(),

@@ -29,7 +29,6 @@ use job::{
 };
 
 use super::{STUCK, Settings};
-pub use crate::compat::protocol::{AnyEffect, AnyInput, Effect, EffectExt, Input, InputExt};
 pub use operation::{Failure, Operation, Output, SaveId};
 
 /// Heartbeat intervals between two samples.

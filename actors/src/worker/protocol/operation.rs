@@ -6,9 +6,9 @@ use std::{sync::Arc, time::Duration};
 use job::{
     Era, Generation, Step,
     activity::Phase,
-    message::FromWorker,
     plan::{Plan, Restore, Shard},
     report::{FinalReport, SaveFailed, ShardSaved},
+    unstable::FromWorker,
     unstable::{SaveKey, Upload},
 };
 

@@ -1,7 +1,7 @@
 //! LIVE-3: slow is not dead. On a working network, no healthy node is evicted and no generation
 //! of healthy ranks fails, however long a phase takes.
 
-use job::{Era, Generation, command::LEFT, unstable::Event};
+use job::{Era, Generation, unstable::Event};
 use world::{World, unstable::Seen};
 
 use super::Invariant;
@@ -22,7 +22,7 @@ impl Invariant for SlowIsNotDead {
         let Seen::Fact { era, event, .. } = seen else { return Ok(()) };
         match event {
             Event::NodeEvicted { node, incarnation, cause, .. }
-                if cause != LEFT && world.serves(node, *incarnation) =>
+                if cause != "it left" && world.serves(node, *incarnation) =>
             {
                 Err(format!("healthy node {node} is evicted: {cause}"))
             }

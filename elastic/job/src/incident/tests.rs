@@ -285,7 +285,6 @@ fn obs_3_a_new_era_does_not_know_the_steps_of_ranks_that_it_misses() {
         let node = NodeId::new("n2").expect("a good name");
         let absent = WorkerRef { node, incarnation: Incarnation(0), worker: WorkerId(1) };
         old.sealed_members.extend(misses_rank.then_some(absent));
-        let mut old = old.to_live();
         old.origin = Some(crate::era::Origin { is_behind, ..Default::default() });
         let mut state = job();
         state.inherit_history(&old);
@@ -360,6 +359,7 @@ proptest! {
                 stage: String::new(),
                 files: Vec::new(),
                 stall_micros,
+                recovery: false,
                 at: Timestamp(at),
             };
             let command = match next {

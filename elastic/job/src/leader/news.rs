@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::{Generation, NodeId};
+use crate::{Generation, NodeId, unstable::Heartbeat};
 
 /// What a node's report says that its last one did not.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

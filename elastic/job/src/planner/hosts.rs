@@ -30,10 +30,9 @@ pub(super) fn decide(decision: &mut Decision, next: &mut JobState, view: &View) 
 fn track_machines(state: &JobState, view: &View) -> Vec<Command> {
     let runs_on = |name: NodeId| {
         let heartbeat = view.heartbeat(&name)?;
-        let report = &heartbeat.report;
         let machine = heartbeat.machine?;
-        let is_admitted_process = state.nodes.get(&name)?.boot == report.boot;
-        let owns_id = is_admitted_process || state.replaces_quarantined(report, machine);
+        let is_admitted_process = state.nodes.get(&name)?.boot == heartbeat.boot;
+        let owns_id = is_admitted_process || state.replaces_quarantined(heartbeat, machine);
         (owns_id && state.recorded_machine(&name) != Some(machine))
             .then_some(Command::ChangeHost(name, HostChange::RunsOn { machine, at: view.clock }))
     };

@@ -117,7 +117,7 @@ pub(super) fn held_back(state: &JobState, view: &View) -> Vec<Command> {
 
 /// Whether its store speaks under a newer process start, which is about to be admitted.
 fn is_replaced(view: &View, name: &NodeId, node: &Node) -> bool {
-    view.heard.get(name).map(Heard::report).is_some_and(|report| {
+    view.heartbeat(name).is_some_and(|report| {
         report.boot != node.boot && report.store == node.store && report.incarnation.is_none()
     })
 }

@@ -31,13 +31,14 @@ impl JobState {
         let lost_nothing = self.incidents().last().is_some_and(|incident| {
             incident.failure && incident.to == self.generation() && step > incident.committed
         });
+        let cause = self.plan_cause(self.generation());
         let lost_machines = &mut self.incidents.churn;
         lost_machines.meshes = 0;
         if step > self.furthest {
             self.failures_in_a_row = 0;
         } else if in_memory && lost_nothing {
             self.failures_in_a_row = self.failures_in_a_row.saturating_sub(1);
-            if self.plan_cause(self.generation()) == Some(PlanCause::LostMachine) {
+            if cause == Some(PlanCause::LostMachine) {
                 lost_machines.failures = lost_machines.failures.saturating_sub(1);
             }
         }

@@ -419,7 +419,7 @@ mod tests {
         let first = plan(&state, 1..=5_000);
         state.execute(first);
         let next = plan(&state, (1..=5_000).filter(|node| *node != 77));
-        let lost = evict(77, "gone").with_kind(FailureKind::Other);
+        let lost = evict(77, "gone");
         let entry = state.pack(vec![lost, next]);
         let bytes = codec::encode(&entry).len();
         assert!(bytes < 300, "{bytes} bytes");

@@ -118,6 +118,15 @@ impl From<Heartbeat> for AgentMessage {
     }
 }
 
+/// What a joining node is told.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Welcome {
+    /// The founding snapshot that seeds its Raft log.
+    pub founding: Vec<u8>,
+    /// Where the voters listen: one of them leads.
+    pub voters: Vec<SocketAddr>,
+}
+
 /// From an agent to its worker, which is of the same release.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum ToWorker {

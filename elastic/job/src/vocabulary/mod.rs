@@ -13,7 +13,7 @@ use std::sync::Arc;
 pub use command::Command;
 pub use event::Event;
 pub use heartbeat::{FinalChecksums, Heartbeat, SaveKey, Upload, UploadPace};
-pub use message::{AgentMessage, Broken, FromWorker, ToWorker};
+pub use message::{AgentMessage, Broken, FromWorker, ToWorker, Welcome};
 
 use crate::{planner::Effect, replicated::StateMachine, stored::Entry, unstable::JobState};
 

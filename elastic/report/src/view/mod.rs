@@ -15,7 +15,7 @@ use job::{
     NodeId,
     mesh::Mesh,
     unstable::{
-        Event, Timeline,
+        Event,
         record::{Condition, ResultDigests},
     },
 };

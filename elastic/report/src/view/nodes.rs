@@ -2,11 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use job::{
-    Incarnation, NodeId,
-    incident::History,
-    unstable::{Event, Timeline},
-};
+use job::{Incarnation, NodeId, incident::History, unstable::Event};
 use serde::Serialize;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -120,7 +116,7 @@ impl<'a> Nodes<'a> {
     fn set(&mut self, node: &'a NodeId, at: u64, state: State, cause: &'a str) {
         let changes = self.changes.entry(node).or_default();
         if changes.last().is_none_or(|last| last.1 != state) {
-            changes.push((at, state, cause.clone()));
+            changes.push((at, state, cause.to_owned()));
         }
     }
 }

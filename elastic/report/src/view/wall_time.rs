@@ -7,10 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use job::{
     incident::{self, History},
     reforming::LOST_QUORUM,
-    unstable::{
-        Event, Timeline,
-        record::{Overview, Pause},
-    },
+    unstable::{Event, record::Pause},
 };
 use serde::Serialize;
 

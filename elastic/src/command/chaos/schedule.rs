@@ -35,8 +35,7 @@ pub(super) fn choose(args: &ChaosArgs, config: &Config) -> Result<Scenario> {
         scenario.faults.iter_mut().for_each(|fault| fault.silent = fault.kind == Kind::RemoveNode);
         return Ok(scenario);
     }
-    let names_faults =
-        args.exact_faults.0.is_some() || !args.faults.is_empty() || !args.outages.is_empty();
+    let names_faults = !args.faults.is_empty() || !args.outages.is_empty();
     let rehearses =
         config.is_script() && !names_faults && args.count.is_none() && args.duration.is_none();
     if rehearses && nodes.is_none() {

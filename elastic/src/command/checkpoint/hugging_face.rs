@@ -28,11 +28,11 @@ use super::{
     is_model_key, newest, whole as absolute_path,
 };
 use config::schema::ExportDtype;
+use hub::tokenizer::Tokenizer;
 
 use crate::{
     command::checkpoint::args::{FromHfArgs, HfModel, ToHfArgs},
     console,
-    tokenizer::Tokenizer,
 };
 
 pub(super) const NO_FLAGS: HfModel =

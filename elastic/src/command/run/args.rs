@@ -47,12 +47,12 @@ impl RunArgs {
     pub(in crate::command) fn execute(self) -> Result<Exit, ExitError> {
         Ok(match self.print_examples {
             _ if self.supervises() => supervisor::supervise(&self),
-            _ if self.print_config => print_config(&self, /* is_short */ false)?.into(),
+            _ if self.print_config => print_config(&self, /* is_short */ false)?,
             _ if self.print_job => {
                 let args = RunArgs { print_config: true, ..self };
-                print_config(&args, /* is_short */ true)?.into()
+                print_config(&args, /* is_short */ true)?
             }
-            Some(count) => examples::print(&self, count)?.into(),
+            Some(count) => examples::print(&self, count)?,
             None => super::run(self),
         })
     }

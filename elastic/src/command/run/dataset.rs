@@ -15,6 +15,7 @@ use config::{
     schema::PromptStyle,
 };
 use datasets::{Corpus, Split, TokenFile, mixture};
+use hub::tokenizer::Tokenizer;
 use job::tokens::{self, Header, TOKENIZER_FILE};
 use parking_lot::Mutex;
 use prepare::{
@@ -23,7 +24,7 @@ use prepare::{
 };
 
 use super::{batch, epochs::last_step, fitted, reader::Choice, schedule};
-use crate::{command::ExitError, console, exit::Exit, launch::role, tokenizer::Tokenizer};
+use crate::{command::ExitError, console, exit::Exit, launch::role};
 
 /// Prepares the data, and sets the keys that follow from it. `standalone` is that flag's value.
 pub(super) fn prepare(resolved: &mut Resolved, standalone: Option<u32>) -> Result<(), ExitError> {

@@ -56,9 +56,9 @@ pub(super) fn conclude(
             let _ = closing::leave_weights(config);
         }
         return if ended.speaks || alone {
-            fail(Exit::DoNotRequeue, &why).into()
+            fail(Exit::DoNotRequeue, &why)
         } else {
-            Exit::DoNotRequeue.into()
+            Exit::DoNotRequeue
         };
     }
     if let (Some(why), Outcome::Left | Outcome::Stopped) = (received.dead_gpu.get(), &ended.outcome)
@@ -72,7 +72,7 @@ pub(super) fn conclude(
         _ => false,
     };
     if is_held {
-        return if alone || ended.speaks { hold.refuse() } else { Exit::Interrupted }.into();
+        return if alone || ended.speaks { hold.refuse() } else { Exit::Interrupted };
     }
     closing::last_line(ended, node).filter(|_| alone).inspect(|line| console::out(line));
     let has_checkpoint = ended.state.as_ref().is_none_or(|state| state.spec.checkpoints);
@@ -105,7 +105,7 @@ pub(super) fn conclude(
             }
         }
     };
-    exit.into()
+    exit
 }
 
 /// Whether `--restart` must not start this node again, whatever its exit code. That includes a job
@@ -145,7 +145,7 @@ fn is_preempted(job: &JobState, node: &NodeId, had_notice: bool) -> bool {
 fn refusal(node: &NodeId, kind: FailureKind, why: &str, is_script: bool) -> (Exit, String) {
     let why = match kind {
         // The job goes on, and the scheduler should find it another machine.
-        FailureKind::Quarantined => return (Exit::Left.into(), format!("node {node} is {why}")),
+        FailureKind::Quarantined => return (Exit::Left, format!("node {node} is {why}")),
         FailureKind::CanaryMismatch if is_script => {
             "its script, packages, thread count, initial weights or hardware differ from the other \
              nodes'. To apply a change, restart all nodes. If it uses autotuned kernels, such as \
@@ -206,7 +206,8 @@ mod tests {
                 job.execute(command);
             }
             let outcome = Outcome::Failed("the save failed".into(), false);
-            let ended = Ended { outcome, state: Some(job.into()), speaks: true };
+            let ended =
+                Ended { outcome, state: Some(job.into()), speaks: true, kind: Default::default() };
             assert_eq!(stays_out(Some(&ended), kind, &Received::default()), expected, "{case}");
         }
     }
@@ -233,7 +234,7 @@ mod tests {
     fn the_kind_of_a_refusal_decides_the_exit_code_and_the_advice() {
         let node = NodeId::new("a").unwrap();
         let refuse = |kind, why| refusal(&node, kind, why, true);
-        assert_eq!(refuse(FailureKind::Quarantined, "reworded").0, Exit::Left.into());
+        assert_eq!(refuse(FailureKind::Quarantined, "reworded").0, Exit::Left);
         assert!(refuse(FailureKind::CanaryMismatch, "reworded").1.contains("its script"));
         let (exit, line) = refuse(FailureKind::Other, "quarantined canary");
         assert_eq!(exit, Exit::NodeUnfit);

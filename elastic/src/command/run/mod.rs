@@ -85,7 +85,7 @@ fn try_run(args: RunArgs) -> Result<Exit, Exit> {
     match args.standalone {
         Some(nodes) => {
             let overrides = [args.overrides, script_keys].concat();
-            Ok(standalone::run(&RunArgs { overrides, ..args }, &resolved, nodes)?.into())
+            Ok(standalone::run(&RunArgs { overrides, ..args }, &resolved, nodes)?)
         }
         None => node::run(&args, &resolved, given_dataset),
     }

@@ -61,9 +61,7 @@ pub(super) async fn serve(
     let kind = served.as_ref().map_or(FailureKind::Other, |ending| ending.kind);
     let error_status = served.as_ref().err().map(|error| match error {
         // This node has another commit of a dataset than the job, which a restart mends.
-        AgentError::Refused(_) if dataset::other_commit(&policy.resolved).is_some() => {
-            Exit::Left.into()
-        }
+        AgentError::Refused(_) if dataset::other_commit(&policy.resolved).is_some() => Exit::Left,
         error => unfit::exit_of(config, error),
     });
     let mut ended = served.map_err(|error| explain(&error, &folder));
@@ -72,7 +70,7 @@ pub(super) async fn serve(
     }
     let was_admitted = tokio::time::timeout(PRINT_TIMEOUT, printer).await;
     ended.iter().for_each(|ended| watch.on_end(ended));
-    if let Ok(Ended { outcome: Outcome::Finished, state, speaks }) = &mut ended {
+    if let Ok(Ended { outcome: Outcome::Finished, state, speaks, .. }) = &mut ended {
         // A finished job admits no node. Only the node that `speaks` reports for the job.
         if *speaks && matches!(was_admitted, Ok(Ok(false))) {
             closing::already_finished(config);
@@ -94,8 +92,8 @@ pub(super) async fn serve(
     };
     match ended {
         Ok(ended) => Ok(ending::conclude(&ended, kind, &node, config, hold, received, success)),
-        Err(_) if hold.was_seen() => Err(hold.refuse().into()),
-        Err(why) => Err(fail(error_status.unwrap_or(Exit::Usage.into()), &why)),
+        Err(_) if hold.was_seen() => Err(hold.refuse()),
+        Err(why) => Err(fail(error_status.unwrap_or(Exit::Usage), &why)),
     }
 }
 

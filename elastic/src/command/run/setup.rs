@@ -29,7 +29,7 @@ pub(super) fn check_hold_and_driver(args: &RunArgs) -> Result<(), Exit> {
         && let hold = Hold::new(&config.checkpoint_folder())
         && hold.is_set_promptly()
     {
-        return Err(hold.refuse().into());
+        return Err(hold.refuse());
     }
     let wants_cpu =
         || without_script(args).is_some_and(|config| config.elastic.device == Device::Cpu);
@@ -50,11 +50,11 @@ pub(super) fn load(args: &RunArgs) -> Result<Resolved, Exit> {
     let loaded = announced("loading the model or the script", folder, load);
     let mut resolved = loaded.map_err(|error| match &failed_script {
         Some(config) => machine_error(args, config, usage_error(error)),
-        None => usage_error(error).into(),
+        None => usage_error(error),
     })?;
     if let Some(why) = &resolved.outage {
         let advice = "check the endpoint and the credentials, or try again";
-        return Err(fail(Exit::Left, &format!("{why}; {advice}")).into());
+        return Err(fail(Exit::Left, &format!("{why}; {advice}")));
     }
     resolved.notes.extend(worker::check_engine(&resolved.config).map_err(usage_error)?);
     if let Some(group) = role().group() {
@@ -127,7 +127,7 @@ pub(super) fn check_fresh(args: &RunArgs, resolved: &Resolved) -> Result<(), Exi
     // A hold would be moved aside with its job.
     let hold = Hold::new(&resolved.config.checkpoint_folder());
     if hold.is_set().unwrap_or(false) {
-        return Err(hold.refuse().into());
+        return Err(hold.refuse());
     }
     if args.standalone.is_some() {
         initial::preview(resolved).map_err(usage_error)?;
@@ -142,7 +142,7 @@ fn is_awaited(args: &RunArgs) -> bool {
 
 /// The status for an error that the job's other machines may not have.
 fn machine_error(args: &RunArgs, config: &Config, exit: Exit) -> Exit {
-    if args.standalone.is_some() { exit.into() } else { unfit::exit(config, exit) }
+    if args.standalone.is_some() { exit } else { unfit::exit(config, exit) }
 }
 
 /// The configuration, as far as it is known without running a script.

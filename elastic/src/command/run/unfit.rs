@@ -24,7 +24,7 @@ use crate::{
 pub(super) fn exit(config: &Config, otherwise: Exit) -> Exit {
     let ends_job = matches!(otherwise, Exit::Usage | Exit::DoNotRequeue);
     if !ends_job || !role().ends_command() || is_running(config) != Some(true) {
-        return otherwise.into();
+        return otherwise;
     }
     console::err("elastic: the job is running on other nodes: repair or replace this one");
     Exit::NodeUnfit
@@ -41,15 +41,15 @@ pub(super) fn exit_of(config: &Config, error: &AgentError) -> Exit {
                 Err(dcp::folder::Error::NotWritable { source, .. }) => {
                     exit_of_write(config, &source)
                 }
-                _ => Exit::Usage.into(),
+                _ => Exit::Usage,
             };
         }
-        _ => return Exit::Usage.into(),
+        _ => return Exit::Usage,
     };
     match store {
         StoreError::Io { source, .. } => exit_of_write(config, source),
-        StoreError::Database { .. } => Exit::Left.into(),
-        StoreError::InUse { .. } => Exit::Usage.into(),
+        StoreError::Database { .. } => Exit::Left,
+        StoreError::InUse { .. } => Exit::Usage,
         StoreError::Damaged { .. } | StoreError::Format { .. } => exit(config, Exit::Usage),
     }
 }
@@ -57,7 +57,7 @@ pub(super) fn exit_of(config: &Config, error: &AgentError) -> Exit {
 /// A full or failing disk may work at the next start.
 fn exit_of_write(config: &Config, error: &std::io::Error) -> Exit {
     match error.raw_os_error() {
-        Some(libc::ENOSPC | libc::EDQUOT | libc::EFBIG | libc::EIO) => Exit::Left.into(),
+        Some(libc::ENOSPC | libc::EDQUOT | libc::EFBIG | libc::EIO) => Exit::Left,
         _ => exit(config, Exit::Usage),
     }
 }

@@ -216,7 +216,7 @@ impl World {
             Happening::Write(save, state) => self.write(w, save, &state),
             Happening::WriteCancelled(save) => {
                 let report = save.report(Err("cancelled".into()), std::time::Duration::ZERO);
-                self.drive(w, Input::Written(report.into()));
+                self.drive(w, Input::Written(report));
             }
             Happening::Background(from, succeeded) => self.end_background(w, from, succeeded),
         }

@@ -30,7 +30,7 @@ impl World {
         let state = if written.is_ok() { WriteState::Stored } else { WriteState::Failed };
         self.workers[w].device.end_write(state);
         let report = save.report(written.map_err(|error| error.to_string()), Duration::ZERO);
-        self.drive(w, Input::Written(report.into()));
+        self.drive(w, Input::Written(report));
     }
 
     /// Simulates a kill during a write, which leaves either no shard file or an incomplete one.

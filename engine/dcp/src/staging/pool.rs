@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use memmap2::{MmapMut, MmapOptions};
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 
 use super::{Error, Policy, Snapshot};
 

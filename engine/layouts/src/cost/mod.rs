@@ -21,7 +21,7 @@ mod tests;
 use std::{collections::BTreeMap, sync::Arc};
 
 use job_types::NodeId;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 pub use self::{

@@ -34,6 +34,7 @@ pub(crate) struct Bytes<'a> {
 
 impl Sites {
     /// Nodes with `on_node` ranks each, in one zone.
+    #[cfg(test)]
     pub(crate) fn equal(ranks: u32, on_node: u32) -> Self {
         let nodes = (0..ranks).map(|rank| (rank / on_node.max(1)) as usize).collect();
         Self { nodes, zones: vec![0; ranks.div_ceil(on_node.max(1)) as usize] }
@@ -78,11 +79,6 @@ impl<'a> Bytes<'a> {
         if self.sites.zones[here] != self.sites.zones[there] {
             self.between_zones += bytes;
         }
-    }
-
-    /// Each rank sends to some other node.
-    pub(super) fn send_away(&mut self, bytes: f64) {
-        self.far.iter_mut().for_each(|far| *far += bytes);
     }
 
     /// Each member sends `bytes` to the next, as NCCL's rings do.

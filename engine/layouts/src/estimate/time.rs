@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Estimator, F32, GpuOptions, Traffic, wire::Wire};
+use super::{Estimator, F32, GpuOptions, wire::Wire};
 use crate::{mesh::Mesh, model::Footprint, recompute::Keeps};
 
 /// Times that a block's other kernels move each activation that it keeps.

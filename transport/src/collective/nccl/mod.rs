@@ -58,8 +58,6 @@ mod watchdog;
 
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
-
 use super::{Error, HostMesh, host::wire::frame::Op};
 
 pub use defaults::{nccl_defaults, nccl_start_advice};

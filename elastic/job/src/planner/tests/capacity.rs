@@ -28,6 +28,7 @@ fn a_failure_keeps_the_nodes_for_a_while_if_a_restart_or_a_rollback_follows() {
         let mut state = three_nodes(4).state;
         let config = serde_json::json!({"training": {"max_rollbacks": 2, "skip_batches": skips}});
         state.spec.config = config.to_string();
+        let kind = kind.unwrap_or_default();
         state.execute(Command::Fail { why: "error".into(), final_, at: Timestamp(MINUTE), kind });
         let mut job = Overview::of(&state);
         job.mark_silent();

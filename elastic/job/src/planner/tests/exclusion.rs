@@ -97,7 +97,7 @@ impl Fleet {
         let slowdowns = std::mem::take(&mut self.world.health);
         for (rank, member) in (0..).zip(members) {
             let node = self.world.view.heard.get_mut(&member.worker.node).unwrap();
-            let last = node.report.workers.last().unwrap().clone();
+            let last = node.heartbeat.workers.last().unwrap().clone();
             let report = self.report(&member.worker);
             report.progress = last.progress;
             report.resumed = last.resumed;
@@ -119,7 +119,7 @@ impl Fleet {
     }
 
     fn report(&mut self, worker: &WorkerRef) -> &mut WorkerReport {
-        let workers = &mut self.world.view.heard.get_mut(&worker.node).unwrap().report.workers;
+        let workers = &mut self.world.view.heard.get_mut(&worker.node).unwrap().heartbeat.workers;
         workers.iter_mut().find(|report| report.worker == worker.worker).unwrap()
     }
 

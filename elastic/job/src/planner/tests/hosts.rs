@@ -159,7 +159,7 @@ fn an_excluded_node_keeps_its_shard_until_it_is_saved() {
 #[test]
 fn sdc_1_a_quarantined_node_joins_once_it_is_readmitted() {
     let mut world = World::training(3, |_| {});
-    let (node, at, kind) = (id(3), world.view.clock, Some(FailureKind::Quarantined));
+    let (node, at, kind) = (id(3), world.view.clock, FailureKind::Quarantined);
     let (incarnation, cause) = (world.state.nodes[&node].incarnation, "quarantined".into());
     world.state.execute(Command::Refuse { node, incarnation, cause, at, kind });
     world.join(3);

@@ -49,7 +49,7 @@ fn after(fault: impl FnOnce(&mut World)) -> World {
 fn records_end_when_another_machine_takes_the_node_id() {
     let crashed = |times| after(|world| (0..times).for_each(|_| world.crash(&[3])));
     let quarantined = after(|world| {
-        let (node, at, kind) = (id(3), world.view.clock, Some(FailureKind::Quarantined));
+        let (node, at, kind) = (id(3), world.view.clock, FailureKind::Quarantined);
         let (incarnation, cause) = (world.state.nodes[&node].incarnation, "quarantined".into());
         world.state.execute(Command::Refuse { node, incarnation, cause, at, kind });
     });

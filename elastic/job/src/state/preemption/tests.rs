@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     Era, Step, StoreId, WorkerId,
-    plan::{Member, Plan, Purpose, Restore, Seal, Stop, WorkerRef},
+    plan::{Member, Plan, Restore, Seal, WorkerRef},
     report::ResumeTiming,
     shares::Shares,
     spec::JobSpec,

@@ -32,7 +32,7 @@ const IGNORED_VARIABLES: [&str; 4] = [
 /// Arguments of `elastic torchrun`.
 #[derive(Clone, Debug, Args, Serialize, Deserialize)]
 #[command(args_override_self = true, infer_long_args = true)]
-pub struct TorchrunArgs {
+pub(crate) struct TorchrunArgs {
     /// Number of nodes, or a range.
     #[arg(long, env = "PET_NNODES", value_name = "MIN:MAX", default_value = "1:1", value_parser = crate::cli::nodes)]
     pub(super) nnodes: (u32, u32),

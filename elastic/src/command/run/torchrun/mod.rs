@@ -36,7 +36,7 @@ use tokio::{
     sync::mpsc,
 };
 
-pub use args::TorchrunArgs;
+pub(crate) use args::TorchrunArgs;
 pub(super) use supervisor::supervise;
 
 use config::Config;

@@ -36,7 +36,7 @@ use job::{
     state::Phase,
     unstable::{Event, JobState},
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use self::{
     command::AfterCheckpoint,

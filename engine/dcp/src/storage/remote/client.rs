@@ -93,7 +93,7 @@ impl Client {
     /// Renews the credentials after a request through `refused` was denied. Blocks. Returns whether
     /// there are newer ones to retry with, or why the renewal failed.
     pub(super) fn renew_after(&self, refused: &Arc<dyn Store>) -> Result<bool, String> {
-        let Some(mut renewal) = self.renewal.as_ref().map(lock) else { return Ok(false) };
+        let Some(mut renewal) = self.renewal.as_ref().map(Mutex::lock) else { return Ok(false) };
         let is_replaced = || !Arc::ptr_eq(refused, &self.store());
         if !is_replaced() && renewal.forced_at.is_none_or(|at| at.elapsed() >= renewal.cooldown) {
             self.renew(&mut renewal);
@@ -104,7 +104,7 @@ impl Client {
 
     fn renew_when_due(client: &Weak<Self>) {
         while let Some(client) = client.upgrade() {
-            if let Some(mut renewal) = client.renewal.as_ref().map(lock)
+            if let Some(mut renewal) = client.renewal.as_ref().map(Mutex::lock)
                 && renewal.due.is_some_and(|due| due <= Instant::now())
             {
                 client.renew(&mut renewal);
