@@ -24,7 +24,6 @@ pub fn name(phase: Phase) -> String {
 
 /// A breakpoint at a place other than the start of a worker's [`Phase`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Point {
     /// An agent is about to record a checkpoint in the ledger.
     Committing,

@@ -35,3 +35,9 @@ pub fn timestamp() -> Timestamp {
 pub fn moment() -> Moment {
     Moment { now: now(), clock: timestamp() }
 }
+
+/// The CPU time that this thread has used.
+#[must_use]
+pub fn thread_cpu_time() -> Duration {
+    rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}

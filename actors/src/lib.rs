@@ -12,6 +12,4 @@ mod lifeline;
 pub mod observer;
 pub mod open_files;
 mod pipe;
-#[doc(hidden)]
-pub mod unstable;
 pub mod worker;

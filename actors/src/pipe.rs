@@ -5,7 +5,7 @@
 
 use std::{io, marker::PhantomData};
 
-use job::codec;
+use job_types::codec;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

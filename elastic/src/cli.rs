@@ -9,12 +9,12 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use common::exit::EXIT_CODES;
 use config::{ConfigError, Context, Resolved, reference};
-use job::NodeId;
+use job_types::NodeId;
 
-pub(crate) use bench::{BenchDataArgs, CheckpointArgs, CollectivesArgs, ControlArgs, RecoveryArgs};
+use bench::{BenchDataArgs, CheckpointArgs, CollectivesArgs, ControlArgs, RecoveryArgs};
 pub(crate) use chaos::{ChaosArgs, DashboardArgs, ReportArgs};
 pub(crate) use finetune::FinetuneArgs;
-pub(crate) use prepare::PrepareArgs;
+use prepare::PrepareArgs;
 
 /// Arguments of `elastic plan`.
 #[derive(Clone, Debug, Args)]
@@ -277,7 +277,6 @@ pub(crate) struct Target {
 
 /// Configuration files.
 #[derive(Debug, Subcommand)]
-#[non_exhaustive]
 pub(crate) enum ConfigCommand {
     /// Print an Accelerate or LitGPT file or a torchtitan 0.4.0 recipe as TOML, and list what was
     /// not carried over.
@@ -449,7 +448,7 @@ fn run_help() -> String {
 
 fn workers(text: &str) -> Result<u32, String> {
     match text {
-        "gpu" | "auto" => Ok(crate::machine::gpu_count().max(1) as u32),
+        "gpu" | "auto" => Ok(config::machine::gpu_count().max(1) as u32),
         _ => text.parse().map_err(|_| format!("{text:?} is neither a number nor `gpu`")),
     }
 }

@@ -1,9 +1,7 @@
 //! The error of a command.
 
 use anyhow::anyhow;
-use common::{error::describe, print::fail};
-
-use crate::exit::Exit;
+use common::{error::describe, exit::Exit, print::fail};
 
 /// An error, with the exit code that it causes.
 #[derive(Debug)]

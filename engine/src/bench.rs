@@ -3,17 +3,17 @@
 use std::ops::Range;
 
 use dcp::Region;
-use job_types::shard::{Shard, Source};
-use layouts::{
-    mesh::Mesh,
+use job_types::{
+    shard::{Shard, Source},
     shares::{TreeNode, cover},
 };
+use layouts::mesh::Mesh;
 use shards::{
     CHUNK,
     checksum::sums,
     load::pieces,
+    needs::{Needs, keys},
     save::{regions, shape, state_key},
-    unstable::needs::{Needs, keys},
 };
 use tch::{Device, Kind};
 

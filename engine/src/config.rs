@@ -5,12 +5,11 @@
 
 use std::{borrow::Cow, path::PathBuf, time::Duration};
 
-use datasets::unstable::Compaction;
+use datasets::Compaction;
 use job_types::optimizer::{MuonOptions, ParamGroup};
 use layouts::{
     estimate::IDLE_WEIGHTS,
-    model::{Extensions, Footprint},
-    unstable::expert_batches,
+    model::{Extensions, Footprint, extensions::expert_batches},
 };
 use serde::{Deserialize, Serialize};
 pub use trajectory::spikes::Policy as Spikes;

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use job_types::{Step, Token, shard::Shard};
-use shards::unstable::OutOfMemory;
+use shards::{OutOfMemory, layout};
 use trajectory::vote;
 
-use crate::{config, data, layout, model};
+use crate::{config, data, model};
 
 /// Why an operation of the engine failed. The state is what it was before,
 /// unless the variant says otherwise.
@@ -32,10 +32,10 @@ pub enum Error {
     Data(#[from] data::batch::Error),
     /// A token file.
     #[error(transparent)]
-    Tokens(#[from] data::tokens::Error),
+    Tokens(#[from] datasets::Error),
     /// The data ledger (DATA-1).
     #[error(transparent)]
-    Ledger(#[from] data::ledger::Error),
+    Ledger(#[from] trajectory::ledger::Error),
     /// Data made for a larger vocabulary.
     #[error(
         "{} has a vocabulary of {given} tokens, the model knows {vocab_size}: set model.vocab_size = \

@@ -6,8 +6,10 @@
 //!
 //! Nothing here knows actors, QUIC or Raft; `tch` types stay inside.
 
+#![warn(missing_docs)]
+
 mod autograd;
-mod bench;
+pub mod bench;
 pub mod config;
 pub mod data;
 mod device;
@@ -22,17 +24,25 @@ pub mod random;
 mod resilience;
 mod state;
 mod train;
-pub mod tree;
-#[doc(hidden)]
-pub mod unstable;
 
 pub use config::Config;
-pub use device::{Device, GpuMemory, canary::canary_digest, connect, gpus, peak_flops::peak_flops};
-pub use error::Error;
+pub use device::{
+    Device, GpuMemory, canary::canary_digest, connect, cuda::check_kernels, gpu_without_cache,
+    gpus, peak_flops::peak_flops,
+};
+pub use error::{Error, catch_out_of_memory, out_of_memory};
 pub use ffi::{cuda::load_cuda, keep_memory};
-pub use parallel::connector::Connector;
-pub use params::{gradient, layout};
-pub use shards::{checksum::StateChecksums, digest};
-pub use state::{Progress, digests::Digests, save::PendingSnapshot};
+pub use model::unit::flash::wide::wide_attention_falls_back;
+pub use parallel::{
+    connector::Connector,
+    fsdp::rounds::{all_reduce_in_one_hop, keep_weights_gathered, recompute_activations},
+};
+pub use params::gradient;
+pub use resilience::integrity::flip_gradient_bits;
+pub use state::{
+    Progress,
+    cursor::last_loss,
+    digests::{Digests, final_digests},
+    save::PendingSnapshot,
+};
 pub use train::step::{Engine, StepReport};
-pub use trajectory::vote::Verdict;

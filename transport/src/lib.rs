@@ -1,5 +1,7 @@
 //! How bytes travel: control links over QUIC, tensor collectives over TCP.
 
+#![warn(missing_docs)]
+
 #[cfg(feature = "collective")]
 pub mod collective;
 #[cfg(feature = "control")]

@@ -2,7 +2,7 @@
 
 use std::{fmt::Display, io, path::Path, sync::Arc};
 
-use job::{failure::FailureKind, unstable::JobState};
+use job::{failure::FailureKind, state::JobState};
 
 /// How an agent ended.
 #[derive(Clone, Debug)]
@@ -85,3 +85,6 @@ pub enum Wish {
     /// Leave before the machine is preempted, at this time of [`crate::clock::now`].
     LeaveBy(std::time::Duration),
 }
+
+/// In [`Wish::LeaveBy`]: a preemption notice that names no time.
+pub const UNKNOWN_DEADLINE: std::time::Duration = std::time::Duration::MAX;

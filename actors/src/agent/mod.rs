@@ -12,28 +12,23 @@
 //! - `options` and `ending`: what goes in and what comes out
 
 pub(crate) mod admin;
-#[doc(hidden)]
 pub mod core;
-pub(crate) mod driver;
+pub mod driver;
 pub(crate) mod ending;
-pub(crate) mod folder;
+pub mod folder;
 pub(crate) mod joining;
 pub(crate) mod options;
-pub(crate) mod processes;
+pub mod processes;
 
 pub use admin::{
     AdminError, Request, Response, Status, TokenLine, TokenRequest, WorkerStatus, remote, request,
     request_blocking,
 };
-pub use ending::{Error, Outcome, Wish};
+pub use core::notice::Notice;
+pub use driver::serve::serve;
+pub use ending::{Ended, Error, Outcome, UNKNOWN_DEADLINE, Wish};
 pub use folder::{checkpoints, ledger};
-pub use options::{Options, Proposal, discovery::Script};
-
-/// The released tasks on the checkpoint folder. This module is public for simulators only.
-#[doc(hidden)]
-pub mod storage {
-    pub use super::folder::storage::{SharedFolder, WriteError, WriteKind};
-}
+pub use options::{Options, Proposal, discovery::Script, node_folder};
 
 /// Restarts a job that is not running from its checkpoint folder (RES-1, RES-2).
 ///
@@ -43,7 +38,8 @@ pub mod storage {
 pub mod restart {
     pub use super::{
         folder::restart::{
-            FRESH_MARKER, Previous, fresh_note, has_job, is_running, outcome, recorded_config,
+            FRESH_MARKER, Previous, fresh_note, has_job, is_running, outcome, previous,
+            recorded_config,
         },
         joining::{
             founder_lock::exclusively,

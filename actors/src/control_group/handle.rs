@@ -1,21 +1,26 @@
 //! The way in for everyone else in the process.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{SyncSender, TrySendError};
-use std::time::Instant;
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+        mpsc::{SyncSender, TrySendError},
+    },
+    time::Instant,
+};
 
-use job::codec;
-use job::replicated::StateMachine;
-use job::voters::Change;
+use job::{replicated::StateMachine, voters::Change};
+use job_types::codec;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast, oneshot, watch};
 
-use super::Founding;
-use super::error::{ChangeError, ProposeError, ReadError, StepError};
-use super::member::Input;
-use super::wire;
+use super::{
+    Founding,
+    error::{ChangeError, ProposeError, ReadError, StepError},
+    member::Input,
+    wire,
+};
 
 /// The largest command, encoded: some thousand nodes in one plan.
 pub(super) const MOST_COMMAND_BYTES: usize = 4 << 20;

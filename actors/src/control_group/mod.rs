@@ -44,8 +44,8 @@ mod wire;
 use std::time::Duration;
 
 use bytes::Bytes;
-use job::JobId;
 use job::replicated::StateMachine;
+use job_types::JobId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 

@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use job::codec;
 use job::replicated::StateMachine;
+use job_types::codec;
 use serde::{Deserialize, Serialize};
 
 use super::handle::Ticket;

@@ -8,7 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::{StoreId, replicated::StateMachine};
+use job::replicated::StateMachine;
+use job_types::StoreId;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
@@ -233,7 +234,7 @@ mod tests {
     fn what_was_not_synced_is_lost_and_the_rest_is_there_again() {
         let disk = VirtualDisk::new(StoreId(uuid::Uuid::from_u128(7)));
         let founding = Founding {
-            job: job::JobId(uuid::Uuid::nil()),
+            job: job_types::JobId(uuid::Uuid::nil()),
             founder: disk.id().raft_id(),
             state: Journal(Vec::new()).snapshot(),
         };

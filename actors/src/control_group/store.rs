@@ -5,20 +5,22 @@
 //! any byte the store holds all of a write or nothing. The directory is locked
 //! for one process, and its [`StoreId`] is the member's identity (ID-1).
 
-use std::fs::{File, OpenOptions};
-use std::io::{Read, Seek, Write as _};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::{
+    fs::{File, OpenOptions},
+    io::{Read, Seek, Write as _},
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
 
-use job::{StoreId, codec, replicated::StateMachine};
+use job::replicated::StateMachine;
+use job_types::{StoreId, codec};
 use raft::eraftpb::{Entry, EntryType, HardState, Snapshot};
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::Founding;
-use super::replica;
+use super::{Founding, replica};
 
 const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
 pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");

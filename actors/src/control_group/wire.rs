@@ -1,7 +1,7 @@
 //! Messages between members: bytes in, a message that cannot make Raft stop the
 //! process out (SEC-1). The peer is authenticated, yet it may be broken.
 
-use job::codec::MAX_MESSAGE;
+use job_types::codec::MAX_MESSAGE;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 

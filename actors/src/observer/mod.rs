@@ -5,7 +5,7 @@
 mod background;
 mod history;
 mod rotation;
-pub(crate) mod stacks;
+pub mod stacks;
 
 use std::{
     collections::BTreeMap,
@@ -16,18 +16,22 @@ use std::{
 
 use appender::{Appender, LogFile};
 use job::{
-    Era, NodeId, Step, failure::FailureKind, incident::LastStep, plan::Timestamp, report::Progress,
-    unstable::Broken, unstable::Event,
+    failure::FailureKind,
+    incident::LastStep,
+    plan::Timestamp,
+    report::Progress,
+    vocabulary::{Broken, Event},
 };
+use job_types::{Era, NodeId, Step};
 use serde::Serialize;
 
 use crate::clock;
 
-pub use appender::BackgroundWriter;
+use appender::BackgroundWriter;
 pub use background::worker_log;
 pub use history::{HISTORY_FILE, read_history};
 pub(crate) use history::{MAX_HISTORY_BYTES, write_history};
-pub use job_types::place::Place;
+use job_types::place::Place;
 pub use rotation::LogReader;
 
 /// The node's record files.
@@ -252,7 +256,7 @@ fn write(file: &Appender, line: &impl Serialize) {
 
 #[cfg(test)]
 mod tests {
-    use job::Incarnation;
+    use job_types::Incarnation;
 
     use super::*;
 

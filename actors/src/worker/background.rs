@@ -7,7 +7,8 @@ use std::{
     time::Duration,
 };
 
-use job::{JobId, Token, plan::Plan};
+use job::plan::Plan;
+use job_types::{JobId, Token};
 use transport::collective::{
     AbortHandle, Communicator, Error, Listener, MeshSpec, Recorder, Topology,
 };

@@ -7,7 +7,7 @@ use std::{
 };
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use transport::collective::unstable::GpuFault;
+use transport::collective::GpuFault;
 
 use super::{
     driver::Driver,

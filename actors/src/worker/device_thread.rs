@@ -8,21 +8,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dcp::unstable::LoadCheck;
+use dcp::load::check::LoadCheck;
 use job::{
-    Step, Token,
     failure::FailureKind,
-    health::Health,
-    pipeline::Action,
+    gpu_reports::NcclTimes,
     plan::{Plan, Purpose, Restore},
-    unstable::{FinalChecksums, FromWorker, gpus::NcclTimes},
+    vocabulary::{FinalChecksums, FromWorker},
 };
-use job_types::place;
+use job_types::{Step, Token, health::Health, place};
+use layouts::pipeline::Action;
 use ractor::ActorRef;
 use transport::collective::{
-    AbortHandle, Communicator, Error as Collective, HostMesh, Listener, Record, State, Topology,
-    blocked,
-    unstable::{GpuFault, PeerWatch, SetupTimes},
+    AbortHandle, Communicator, Error as Collective, GpuFault, HostMesh, Listener, PeerWatch,
+    Record, SetupTimes, State, Topology, blocked,
 };
 
 use super::{
@@ -73,10 +71,10 @@ struct Device {
     stages: Stages,
     links: Links,
     /// As last reported.
-    script_memory: Option<job::unstable::cost::ScriptMemory>,
+    script_memory: Option<layouts::cost::ScriptMemory>,
     /// What the agent was last told.
     health: Health,
-    rise: Option<job::explosion::Rise>,
+    rise: Option<job_types::explosion::Rise>,
 }
 
 /// What the `Stage` actors were started with.

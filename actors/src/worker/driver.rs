@@ -8,12 +8,12 @@ use std::{
     time::Duration,
 };
 
-use job::{plan::Plan, unstable::FromWorker};
+use job::{plan::Plan, vocabulary::FromWorker};
 use job_types::place as log_context;
 use parking_lot::{Mutex, MutexGuard};
 use ractor::ActorRef;
 use tokio::sync::mpsc;
-use transport::collective::{AbortHandle, Recorder, State, unstable::PeerWatch};
+use transport::collective::{AbortHandle, PeerWatch, Recorder, State};
 
 use super::{
     Monitor,
@@ -34,7 +34,7 @@ pub(super) struct Driver {
     protocol: Mutex<Protocol>,
     mesh: Mutex<Mesh>,
     leavers: Mutex<Vec<u32>>,
-    to_probe: Mutex<Option<(job::Era, job::Generation)>>,
+    to_probe: Mutex<Option<(job_types::Era, job_types::Generation)>>,
     background: Mutex<Background>,
     operations: blocking::Sender<Operation>,
     reports: mpsc::Sender<FromWorker>,
@@ -135,7 +135,7 @@ impl Driver {
             }
             Effect::Exit(code) => self.tell_rank(rank::Message::Exit(code)),
             Effect::ProbeLinks(era, generation) => *self.to_probe() = Some((era, generation)),
-            Effect::CancelWrite(save) => dcp::unstable::cancel_write(save.staging_name()),
+            Effect::CancelWrite(save) => dcp::staging::cancel::cancel_write(save.staging_name()),
             Effect::Leavers(ranks) => *self.leavers() = ranks,
             Effect::Connect { plan, rank, timeout } => self.connect_next(plan, rank, timeout),
             Effect::CancelConnect => {
@@ -203,7 +203,9 @@ impl Driver {
     }
 
     /// The generation that must probe its links, because a collective failed for an unknown reason.
-    pub(super) fn to_probe(&self) -> MutexGuard<'_, Option<(job::Era, job::Generation)>> {
+    pub(super) fn to_probe(
+        &self,
+    ) -> MutexGuard<'_, Option<(job_types::Era, job_types::Generation)>> {
         self.to_probe.lock()
     }
 

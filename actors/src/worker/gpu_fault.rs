@@ -6,8 +6,8 @@
 
 use std::fmt::Display;
 
-use job::unstable::FromWorker;
-use transport::collective::unstable::GpuFault;
+use job::vocabulary::FromWorker;
+use transport::collective::GpuFault;
 
 use super::{driver::Driver, rank};
 

@@ -12,7 +12,6 @@ mod driver;
 mod gpu_fault;
 mod links;
 mod monitor;
-#[doc(hidden)]
 pub mod protocol;
 mod rank;
 mod stage;
@@ -29,11 +28,12 @@ use std::{
     time::Duration,
 };
 
-use job::{NodeId, WorkerId, report::Digests, spec::JobSpec, unstable::ToWorker};
+use job::{report::Digests, spec::JobSpec, vocabulary::ToWorker};
+use job_types::{NodeId, WorkerId};
 
 use crate::{lifeline, observer::stacks};
 
-pub use job::failure::FailureKind;
+use job::failure::FailureKind;
 pub use monitor::Monitor;
 pub use trainer::{Applied, Connector, Snapshot, Trainer, TrainerError};
 

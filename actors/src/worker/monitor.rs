@@ -8,7 +8,8 @@ use std::{
     time::Duration,
 };
 
-use job::{pipeline::Action, unstable::FromWorker};
+use job::vocabulary::FromWorker;
+use layouts::pipeline::Action;
 use parking_lot::Mutex;
 use ractor::ActorRef;
 use tokio::sync::mpsc;
@@ -61,7 +62,6 @@ impl Monitor {
 
     /// [`Self::progress`] of a long task, in bytes. The console shows it at once, and then at
     /// intervals, as in "`task`: 1.0 of 32.0 GB". Only one rank should call it.
-    #[doc(hidden)]
     pub fn task_progress(&self, task: &str, done: u64, total: u64) {
         self.progress();
         let (reports, due) = &mut *self.0.console.lock();
@@ -75,7 +75,6 @@ impl Monitor {
     }
 
     /// Times a validation. A trainer calls it for that of [`Trainer::finish`](super::Trainer::finish).
-    #[doc(hidden)]
     pub fn validating<T>(this: Option<&Self>, validate: impl FnOnce() -> T) -> T {
         let started = clock::now();
         let result = validate();

@@ -11,12 +11,11 @@ use std::{
 };
 
 use job::{
-    Era, Generation,
     activity::Activity,
     failure::FailureKind,
-    unstable::{FromWorker, ToWorker},
+    vocabulary::{FromWorker, ToWorker},
 };
-use job_types::place;
+use job_types::{Era, Generation, place};
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 use tokio::sync::mpsc;
 use transport::collective::{Listener, ListenerStats, ListenerWatch};
@@ -148,9 +147,9 @@ async fn sample(driver: Arc<Driver>, port: ListenerWatch, beat: Duration) {
     for count in 1_u64.. {
         ticks.tick().await;
         driver.check_peers();
-        let percent = dcp::unstable::unwritten_percent();
-        driver.handle(Input::Unwritten(percent, dcp::unstable::write_count()));
-        driver.handle(Input::ReadStall(dcp::unstable::read_stall()));
+        let percent = dcp::staging::cancel::unwritten_percent();
+        driver.handle(Input::Unwritten(percent, dcp::storage::write_count()));
+        driver.handle(Input::ReadStall(dcp::storage::stall::read_stall()));
         driver.handle(Input::Sample(driver.sample()));
         if !count.is_multiple_of(SAMPLES_PER_PORT_REPORT) {
             continue;

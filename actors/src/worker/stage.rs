@@ -6,11 +6,8 @@
 
 use std::{fmt, sync::Arc};
 
-use job::{
-    activity::Activity,
-    pipeline::{Action, Pass},
-    unstable::FromWorker,
-};
+use job::{activity::Activity, vocabulary::FromWorker};
+use layouts::pipeline::{Action, Pass};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 
 use super::driver::Driver;
@@ -109,7 +106,7 @@ mod tests {
 
     #[test]
     fn virtual_stages_follow_an_interleaved_schedule_and_reject_another_order() {
-        let timeline = job::pipeline::Schedule::Interleaved.timeline(2, 2, 4);
+        let timeline = layouts::pipeline::Schedule::Interleaved.timeline(2, 2, 4);
         let actions: Vec<Action> = timeline.ranks[1].iter().map(|slot| slot.action).collect();
         let mut stages = Schedule::split(&actions, 1, 2);
         for action in actions.iter().chain(&actions) {

@@ -4,17 +4,16 @@
 use std::{path::Path, sync::Arc, time::Instant};
 
 use dcp::{ShardIndex, staging};
-use job::{
+use job::{failure::FailureKind, measurements::Profile, plan::Plan, report::Usage};
+use job_types::{
     Step, Token,
     explosion::Rise,
-    failure::FailureKind,
+    finish::FinalReport,
     health::Health,
-    pipeline::Action,
-    plan::{Plan, Shard, Source},
-    report::{FinalReport, Usage},
+    shard::{Shard, Source},
     shares::Shares,
-    unstable::cost::{Profile, ScriptMemory},
 };
+use layouts::{cost::ScriptMemory, pipeline::Action};
 use transport::collective::{self, Communicator, Gpu, HostMesh, Topology};
 
 use super::Monitor;
@@ -132,26 +131,22 @@ pub trait Trainer {
     }
 
     /// What the leader needs to price this trainer's layouts. It is asked for once, at the start.
-    #[doc(hidden)]
     fn profile(&self) -> Option<Profile> {
         None
     }
 
     /// A script's part of its profile. It is asked for after each operation too.
-    #[doc(hidden)]
     fn script_memory(&self) -> Option<ScriptMemory> {
         None
     }
 
     /// The result of the check of its GPU's kernels, when it was built.
-    #[doc(hidden)]
-    fn kernel_check(&self) -> Option<job::unstable::gpus::KernelCheck> {
+    fn kernel_check(&self) -> Option<job::gpu_reports::KernelCheck> {
         None
     }
 
     /// The GPU whose links a probe tests (LINK-1), after freeing its cached memory. It is called
     /// between steps, on all ranks.
-    #[doc(hidden)]
     fn gpu_for_probe(&mut self) -> Option<Gpu> {
         None
     }
@@ -180,7 +175,6 @@ pub trait Trainer {
 
     /// Whether [`Self::set_leavers`] and [`Self::introduce`] are also called in a generation that
     /// only saves, so that leaving ranks can hand over during the save (STOP-3).
-    #[doc(hidden)]
     fn hands_over_while_saving(&self) -> bool {
         false
     }
@@ -218,7 +212,6 @@ pub trait Trainer {
 
     /// Whether to save this step. It is polled after [`Self::validate`], and must be the same on
     /// every rank. That method is called again after the save.
-    #[doc(hidden)]
     fn wants_save(&mut self) -> bool {
         false
     }
@@ -244,8 +237,7 @@ pub trait Trainer {
 
     /// `Some` if the [`TrainerError::Fatal`] that was just returned is a failed allocation, after
     /// which [`Self::position`] is true and the trainer can go on. It is called once for each.
-    #[doc(hidden)]
-    fn retreat(&mut self) -> Option<job::unstable::cost::Retreat> {
+    fn retreat(&mut self) -> Option<layouts::cost::Retreat> {
         None
     }
 
@@ -361,7 +353,6 @@ pub trait Trainer {
 
     /// The checksums of the weights and of the state, if the report that [`Self::finish`] has just
     /// returned holds SHA-256 digests instead.
-    #[doc(hidden)]
     fn final_checksums(&self) -> Option<[String; 2]> {
         None
     }

@@ -14,7 +14,7 @@ mod counters;
 pub mod machine;
 // Linking nccl-double would put a second copy of NCCL's symbols into each program.
 #[path = "../../nccl-double/src/counters/names.rs"]
-#[allow(missing_docs, unreachable_pub, reason = "shared with nccl-double")]
+#[allow(unreachable_pub, reason = "shared with nccl-double")]
 mod names;
 pub mod null;
 pub mod protocol;

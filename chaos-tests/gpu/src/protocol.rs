@@ -4,7 +4,8 @@
 use std::net::SocketAddr;
 
 use engine::Config;
-use job::{mesh::Mesh, plan::Source};
+use job_types::shard::Source;
+use layouts::mesh::Mesh;
 use serde::{Deserialize, Serialize};
 
 /// The name of a Llama 3 whose weights start as zeros, which spares a dry run from drawing them.

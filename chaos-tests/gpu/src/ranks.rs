@@ -11,7 +11,7 @@ use std::{
 };
 
 use engine::{Config, Digests};
-use job::plan::Source;
+use job_types::shard::Source;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
 use transport::collective::NCCL_ENVIRONMENT;
@@ -28,7 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(240);
 #[derive(Debug)]
 pub struct Ranks {
     /// Of the engines that are created from now on.
-    pub extensions: job::model::Extensions,
+    pub extensions: layouts::model::Extensions,
     parent: Child,
     sockets: Vec<UnixStream>,
     pids: Vec<u32>,

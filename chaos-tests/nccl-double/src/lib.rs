@@ -37,7 +37,6 @@
 #![allow(non_snake_case, reason = "names are those of the C interfaces")]
 #![allow(clippy::missing_safety_doc, reason = "callers keep to NVIDIA's documentation")]
 #![allow(clippy::not_unsafe_ptr_arg_deref, reason = "as above")]
-#![allow(missing_docs, reason = "as above")]
 
 pub mod calls;
 pub mod comm;

@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use job::{JobId, NodeId, StoreId};
+use job_types::{JobId, NodeId, StoreId};
 use peak_alloc::PeakAlloc;
 use tokio::{runtime::Runtime, sync::mpsc};
 use transport::{

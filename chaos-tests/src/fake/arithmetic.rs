@@ -3,11 +3,12 @@
 
 use std::hash::{DefaultHasher, Hasher};
 
-use super::Point;
-use job::shares::TreeNode;
+use job_types::shares::TreeNode;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use transport::collective::tree;
+
+use super::Point;
 
 /// A SHA-256.
 pub(super) type Hash = [u8; 32];
@@ -81,7 +82,7 @@ impl State {
 
     /// Length of its encoding: it is the same for every state.
     pub(super) fn encoded_len() -> usize {
-        job::codec::encode(&Self::initial(0)).len()
+        job_types::codec::encode(&Self::initial(0)).len()
     }
 
     /// Little-endian bytes.
@@ -154,7 +155,7 @@ fn noise(stream: u64, index: u64) -> f32 {
 
 #[cfg(test)]
 mod tests {
-    use job::shares::Shares;
+    use job_types::shares::Shares;
 
     use super::*;
 

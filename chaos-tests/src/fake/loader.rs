@@ -3,7 +3,7 @@
 use std::{fs, io::Write, path::PathBuf, process::Command};
 
 use actors::worker::Start;
-use job::Token;
+use job_types::Token;
 
 /// Environment variable that turns on the sample ledger and selects a bug: `none`,
 /// `depends-on-rank`, `skips-sample` or `leaks-process`.

@@ -30,15 +30,18 @@ use actors::worker::{
     Applied, Connector, Factory, Monitor, Settings, Snapshot, Start, Trainer, TrainerError,
 };
 use config::{Config, schema::AsyncMode};
-use job::{
+use job::report::Digests;
+use job_types::{
     Step, Token, codec,
     divergence::Divergence,
-    pipeline::{Action, Pass},
-    plan::{Shard, Source},
-    report::{Digests, FinalReport},
+    finish::FinalReport,
+    shard::{Shard, Source},
     shares::Shares,
-    spec::Sharding,
     tokens::{HEADER_BYTES, TRAIN_FILE},
+};
+use layouts::{
+    Sharding,
+    pipeline::{Action, Pass},
 };
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};

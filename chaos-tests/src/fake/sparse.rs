@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use job::{
+use job_types::{
     codec,
     shares::{Shares, TreeNode},
     tree::combine,

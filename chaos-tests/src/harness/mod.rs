@@ -88,7 +88,6 @@ pub struct Run {
 
 /// `--summary` of the first node, as far as tests read it.
 #[derive(Clone, Debug, Deserialize)]
-#[expect(missing_docs, reason = "the fields of the summary")]
 pub struct Summary {
     pub outcome: String,
     pub weights_sha256: Option<String>,

@@ -19,7 +19,7 @@ use std::{
 
 use arrow_array::{ArrayRef, RecordBatch, StringArray};
 use chaos_tests::harness::{Run, Setup, elastic, send};
-use job::model::Shape;
+use layouts::model::Shape;
 use nix::sys::signal::Signal;
 use parquet::arrow::ArrowWriter;
 
@@ -104,7 +104,7 @@ fn round_trip<const N: usize>(names: [&str; N]) {
             trained("to-hugging-face", &[model.clone(), "--checkpoint.last_save_in_hf".into()]);
         let scratch = tempfile::tempdir().expect("a folder");
         let again = scratch.path().join("again");
-        let shape = job::model::find(name, "byte-1M").expect("a flavor");
+        let shape = layouts::model::find(name, "byte-1M").expect("a flavor");
         let checkpoints = run.folder().join("checkpoint");
         compare(&checkpoints.join("step-3"), &shape, &checkpoints.join("export-3"), &again);
         drop(run);
@@ -124,7 +124,7 @@ fn random_configs(seed: u64, count: usize) {
     let arguments = [&elastic(), scratch.path(), numbers[0].as_ref(), numbers[1].as_ref()];
     let said = python("random_configs.py", &arguments);
     let is_dense = |name| experts::FAMILIES.iter().all(|(sparse, _)| *sparse != name);
-    for family in job::model::FAMILIES.iter().filter(|family| is_dense(family.name)) {
+    for family in layouts::model::FAMILIES.iter().filter(|family| is_dense(family.name)) {
         let kind = format!("\"model_type\": {:?}", family.hugging_face.model_type);
         assert_eq!(said.matches(&kind).count(), count, "{kind}");
     }

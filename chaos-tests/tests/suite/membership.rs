@@ -327,7 +327,7 @@ fn cg_a_node_needs_the_same_bits_and_a_valid_token() {
     assert_eq!(history.of("planned").filter(with).count(), 0, "it never trained");
     check_refusal(&nodes, "n3 was refused, because the canary step");
     // A command of another release is no node.
-    nodes.join_from_the_next_release(transport::control::unstable::CLIENT_NAME);
+    nodes.join_from_the_next_release(transport::control::CLIENT_NAME);
     nodes.join_from_the_next_release("newer");
     check_refusal(&nodes, "newer was refused, because one side speaks protocol version");
     nodes.wait("the console's line", |nodes| nodes.console("n1").find("newer was refused"));

@@ -9,7 +9,7 @@ use std::{
 };
 
 use chaos_tests::harness::{Run, elastic};
-use job::unstable::record::StopCause;
+use job::state::StopCause;
 use serde_json::{Value, json};
 
 use crate::{LIMIT, chaos_command::Chaos, commands::Job, fake};

@@ -388,9 +388,9 @@ fn a_stored_record_has_its_validations_its_change_of_settings_and_its_unused_gpu
     let events = job.output(&format!("events --checkpoint-folder {FOLDER}"), 0);
     assert_says(&events, "optimizer.weight_decay");
     // This field is null in the fixture, whose validation data has not changed.
-    let stored: job::unstable::record::Validations =
+    let stored: job::validations::Validations =
         serde_json::from_value(json!({"earlier": 8})).unwrap();
-    assert_eq!(stored.earlier_best(), Some(job::Step(8)));
+    assert_eq!(stored.earlier_best(), Some(job_types::Step(8)));
 }
 
 #[test]

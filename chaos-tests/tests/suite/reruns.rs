@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, fs};
 
 use dcp::{Checkpoint, Dtype};
-use job::tokens::Header;
+use job_types::tokens::Header;
 
 use crate::commands::{Job, assert_says};
 

@@ -1,10 +1,7 @@
 //! Machines that vanish without a reset, with default timeouts. The simulated worlds of the same name
 //! cover the decisions, and this test their wiring.
 
-use actors::{
-    agent::{Response, Status},
-    unstable::admin::{Request, request_blocking},
-};
+use actors::agent::{Request, Response, Status, request_blocking};
 use nix::sys::signal::Signal;
 
 use crate::membership::{Nodes, addresses};

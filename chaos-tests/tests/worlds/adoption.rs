@@ -1,10 +1,8 @@
 //! STORE-5: ways in which an era without a step meets nodes that have trained on.
 
-use job::{spec::Sharding, unstable::Event};
-use world::{
-    Micros, Settings,
-    unstable::{Access, Inheritance, Volume},
-};
+use job::vocabulary::Event;
+use layouts::Sharding;
+use world::{Access, Inheritance, Micros, Settings, Volume};
 
 use crate::scripted::{SECOND, Script, endless};
 

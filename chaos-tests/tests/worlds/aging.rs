@@ -1,6 +1,6 @@
 //! An agent's state does not grow with the age of its job.
 
-use job::spec::Sharding;
+use layouts::Sharding;
 use world::Settings;
 
 use crate::scripted::{SECOND, Script, endless};

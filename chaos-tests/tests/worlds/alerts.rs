@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use job::{spec::Sharding, timeouts::Timeouts};
-use world::{
-    Random, Settings, World,
-    unstable::{Change, Seen},
-};
+use actors::agent::core::stall::Change;
+use job::timeouts::Timeouts;
+use layouts::Sharding;
+use world::{Random, Seen, Settings, World};
 
 use crate::{
     BUDGET, END, Scenario, check, invariants,

@@ -1,6 +1,8 @@
 //! GN-6: communicators for an announced change are created while the old mesh trains.
 
-use job::{Generation, activity::Phase, spec::Sharding, unstable::Event};
+use job::{activity::Phase, vocabulary::Event};
+use job_types::Generation;
+use layouts::Sharding;
 use world::{Micros, Random, Settings};
 
 use crate::scripted::{SECOND, Script, endless};

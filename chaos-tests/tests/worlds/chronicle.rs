@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use job::{Era, Generation, Step, plan::Restore, unstable::Event};
-use world::{History, Micros, unstable::Seen};
+use job::{plan::Restore, vocabulary::Event};
+use job_types::{Era, Generation, Step};
+use world::{History, Micros, Seen};
 
 #[derive(Default)]
 pub(crate) struct Chronicle {

@@ -1,10 +1,10 @@
 //! Machines that vanish more often than the job reaches a step, or its end (ST-4).
 
-use job::{activity::Phase, spec::Sharding};
+use job::activity::Phase;
+use layouts::Sharding;
 use world::{
-    Random, Settings,
+    Inheritance, Random, Settings,
     replay::{Change, Options, Replay},
-    unstable::Inheritance,
 };
 
 use crate::{

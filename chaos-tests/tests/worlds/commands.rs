@@ -1,6 +1,6 @@
 //! Worlds with a `checkpoint.command` (CMD-1).
 
-use job::spec::Sharding;
+use layouts::Sharding;
 use world::{Random, Settings, World};
 
 use crate::{

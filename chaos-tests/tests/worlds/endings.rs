@@ -1,11 +1,10 @@
 //! Worlds whose job does not simply finish: it diverges (DIV-1), or is stopped (RES-1).
 
 use dcp::folder::live;
-use job::{
-    Step, divergence::Divergence, failure::FailureKind, spec::Sharding, state::Phase,
-    unstable::Event,
-};
-use world::{Random, Settings, World, unstable::Seen};
+use job::{failure::FailureKind, state::Phase, vocabulary::Event};
+use job_types::{Step, divergence::Divergence};
+use layouts::Sharding;
+use world::{Random, Seen, Settings, World};
 
 use crate::{
     END,

@@ -1,11 +1,8 @@
 //! Worlds in which the checkpoint folder and the nodes' disks fill up, in any phase (STORE-1).
 
-use job::{
-    Step,
-    activity::Phase,
-    spec::Sharding,
-    unstable::{Event, JobState},
-};
+use job::{activity::Phase, state::JobState, vocabulary::Event};
+use job_types::Step;
+use layouts::Sharding;
 use world::{Micros, Random, Settings, World};
 
 use crate::{

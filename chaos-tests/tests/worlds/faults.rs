@@ -1,6 +1,6 @@
 //! What goes wrong, and when: storms with quiet spells between them, out of the seed.
 
-use job::unstable::JobState;
+use job::state::JobState;
 use world::{Cut, Micros, Random, World, nodes};
 
 pub(crate) struct Faults {

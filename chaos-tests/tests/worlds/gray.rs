@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use job::{mesh::Parallel, spec::Sharding, timeouts::Timeouts};
-use world::{Cut, Micros, Random, Settings, World, nodes, unstable::Process};
+use job::timeouts::Timeouts;
+use layouts::{Sharding, mesh::Parallel};
+use world::{Cut, Micros, Process, Random, Settings, World, nodes};
 
 use crate::{
     BUDGET, Scenario, check, invariants,

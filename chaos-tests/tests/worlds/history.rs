@@ -1,6 +1,7 @@
 //! The history that a job reports is the one that happened (OBS-1).
 
-use job::{reforming::LOST_QUORUM, spec::Sharding, unstable::Event};
+use job::{reforming::LOST_QUORUM, vocabulary::Event};
+use layouts::Sharding;
 use world::Settings;
 
 use crate::scripted::{SECOND, Script, endless};

@@ -3,18 +3,15 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use job::{
-    activity::Phase,
+use job::{activity::Phase, vocabulary::Event};
+use layouts::{
+    Sharding,
+    cost::{Costs, Machine, Model, Speeds},
     estimate::{Estimator, GpuOptions},
     mesh::Parallel,
     model::{Footprint, find},
-    spec::Sharding,
-    unstable::{
-        Event,
-        cost::{Costs, Machine, Model, Speeds},
-    },
 };
-use world::{Random, Settings, World, unstable::Hardware};
+use world::{Hardware, Random, Settings, World};
 
 use crate::{
     Scenario, check,

@@ -1,7 +1,7 @@
 //! Worlds in which healthy nodes hold the newest state, or have room for it, but cannot write.
 
-use job::spec::Sharding;
-use world::{Random, unstable::Access};
+use layouts::Sharding;
+use world::{Access, Random};
 
 use crate::{
     Scenario, check,

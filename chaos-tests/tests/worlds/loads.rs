@@ -1,6 +1,8 @@
 //! Resuming from a checkpoint, and ending with one, when files are damaged or reads hang.
 
-use job::{Step, activity::Phase, spec::Sharding, unstable::Event};
+use job::{activity::Phase, vocabulary::Event};
+use job_types::Step;
+use layouts::Sharding;
 use world::{Micros, Settings, World};
 
 use crate::{

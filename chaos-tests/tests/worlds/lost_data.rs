@@ -1,6 +1,6 @@
 //! Nodes that can no longer read their samples leave without losing a step (STOP-1).
 
-use job::unstable::Event;
+use job::vocabulary::Event;
 use world::{Random, Settings};
 
 use crate::{

@@ -56,12 +56,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::{mesh::Parallel, spec::Sharding, timeouts::Timeouts};
-use world::{Micros, Random, Settings, World, unstable::Seen};
+use job::timeouts::Timeouts;
+use world::{Micros, Random, Seen, Settings, World};
 
 use chronicle::Chronicle;
 use faults::Faults;
 use invariants::Excuse;
+use layouts::{Sharding, mesh::Parallel};
 use lost_steps::LostSteps;
 
 /// Worlds that once showed a mistake. 108: the group forgot an old checkpoint, which the

@@ -1,7 +1,8 @@
 //! MEM-1: a rank that runs out of memory costs a pause. If that cannot be helped, no step is lost.
 
-use job::{activity::Phase, failure::FailureKind, spec::Sharding, unstable::Event};
-use world::{Random, Settings, unstable::MemoryFault};
+use job::{activity::Phase, failure::FailureKind, vocabulary::Event};
+use layouts::Sharding;
+use world::{MemoryFault, Random, Settings};
 
 use crate::{
     layout,

@@ -2,16 +2,11 @@
 //! while some nodes' storage refuses, hangs or is slow. A second wave may follow.
 
 use job::{
-    spec::Sharding,
-    unstable::{
-        Event,
-        record::{Condition, Overview},
-    },
+    overview::{Condition, Overview},
+    vocabulary::Event,
 };
-use world::{
-    Micros, Random, Settings,
-    unstable::{Access, Inheritance, Volume},
-};
+use layouts::Sharding;
+use world::{Access, Inheritance, Micros, Random, Settings, Volume};
 
 use crate::{
     Scenario, check,

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use job::{
-    activity::Phase,
+use job::{activity::Phase, vocabulary::Event};
+use layouts::{
+    Sharding,
     peers::{Host, Partners, Policy},
-    spec::Sharding,
-    unstable::Event,
 };
 use world::{Random, Settings};
 

@@ -1,6 +1,7 @@
 //! Preemption notices with a deadline (STOP-1), and checkpoints by time.
 
-use job::{activity::Phase, spec::Sharding, unstable::Event};
+use job::{activity::Phase, vocabulary::Event};
+use layouts::Sharding;
 use world::Settings;
 
 use crate::scripted::{SECOND, Script, endless};

@@ -1,6 +1,7 @@
 //! Recovery checkpoints time and rotate themselves, and an interrupted save is repeated (CKPT-3).
 
-use job::{activity::Phase, spec::Sharding};
+use job::activity::Phase;
+use layouts::Sharding;
 use world::Settings;
 
 use crate::scripted::{SECOND, Script, endless};
@@ -9,7 +10,7 @@ use crate::scripted::{SECOND, Script, endless};
 fn kept(job: &Script) -> (Vec<u64>, Vec<u64>) {
     let state = job.world.state().expect("a job");
     let steps = state.checkpoints.keys().map(|step| step.0);
-    steps.partition(|step| state.is_recovery_checkpoint(job::Step(*step)))
+    steps.partition(|step| state.is_recovery_checkpoint(job_types::Step(*step)))
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Jobs that continue on other nodes: spares (GN-4), the survivors of a lost quorum (LG-3), or
 //! new hosts (RES-1) with new settings (RES-2).
 
-use job::{mesh::Parallel, spec::Sharding, unstable::Event};
+use job::vocabulary::Event;
+use layouts::{Sharding, mesh::Parallel};
 use world::{Random, Settings};
 
 use crate::{

@@ -1,7 +1,8 @@
 //! A world that a test drives itself, under the safety invariants.
 
-use job::{mesh::Parallel, spec::Sharding, unstable::Event};
-use world::{Micros, Settings, World, unstable::Seen};
+use job::vocabulary::Event;
+use layouts::{Sharding, mesh::Parallel};
+use world::{Micros, Seen, Settings, World};
 
 use crate::{
     chronicle::Chronicle,

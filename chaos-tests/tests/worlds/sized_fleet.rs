@@ -2,14 +2,13 @@
 
 use std::{cell::RefCell, rc::Rc, sync::Arc};
 
-use job::{
-    activity::Phase,
+use job::activity::Phase;
+use layouts::{
+    cost::{Costs, Machine, Model, Speeds, USABLE_HOST},
     estimate::GpuOptions,
-    unstable::cost::{Costs, Machine, Model, Speeds, USABLE_HOST},
 };
 use world::{
-    Micros, Nodes, Random, Settings, World,
-    unstable::{Access, Hardware, Inheritance, Latency, Volume},
+    Access, Hardware, Inheritance, Latency, Micros, Nodes, Random, Settings, Volume, World,
 };
 
 use crate::{

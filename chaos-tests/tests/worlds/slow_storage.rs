@@ -1,7 +1,8 @@
 //! Saves that follow each other faster than the leader completes them (LG-2).
 
 use dcp::folder::{Record, live};
-use job::{activity::Phase, spec::Sharding};
+use job::activity::Phase;
+use layouts::Sharding;
 use world::{Micros, Settings};
 
 use crate::scripted::{SECOND, Script, endless};

@@ -3,8 +3,9 @@
 
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
-use job::{spec::Sharding, timeouts::Timeouts};
-use world::{Micros, Random, Settings, World, unstable::Inheritance};
+use job::timeouts::Timeouts;
+use layouts::Sharding;
+use world::{Inheritance, Micros, Random, Settings, World};
 
 use crate::{
     BUDGET, Scenario, check,

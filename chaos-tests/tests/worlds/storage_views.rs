@@ -3,11 +3,9 @@
 
 use std::{cell::RefCell, rc::Rc};
 
-use job::{spec::Sharding, state::Phase, unstable::Event};
-use world::{
-    Micros, Random, Settings, World,
-    unstable::{Access, Inheritance, Latency},
-};
+use job::{state::Phase, vocabulary::Event};
+use layouts::Sharding;
+use world::{Access, Inheritance, Latency, Micros, Random, Settings, World};
 
 use crate::{
     Scenario, check,

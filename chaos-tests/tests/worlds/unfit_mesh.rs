@@ -1,7 +1,8 @@
 //! MEM-2: a mesh changes, and the new one runs out of memory before its first step.
 
-use job::{activity::Phase, mesh::Parallel, spec::Sharding, unstable::Event};
-use world::{Random, Settings, unstable::MemoryFault};
+use job::{activity::Phase, vocabulary::Event};
+use layouts::{Sharding, mesh::Parallel};
+use world::{MemoryFault, Random, Settings};
 
 use crate::{
     layout,
@@ -122,7 +123,7 @@ fn join(draw: &mut Draw, nodes: usize) -> Vec<usize> {
     last
 }
 
-fn planned_ranks(state: &job::unstable::JobState) -> usize {
+fn planned_ranks(state: &job::state::JobState) -> usize {
     state.plan.as_ref().map_or(0, |plan| plan.members.len())
 }
 

@@ -3,8 +3,9 @@
 
 use std::{cell::Cell, rc::Rc};
 
-use job::{activity::Phase, spec::Sharding};
-use world::{Micros, Random, Settings, World, unstable::Process};
+use job::activity::Phase;
+use layouts::Sharding;
+use world::{Micros, Process, Random, Settings, World};
 
 use crate::{
     Scenario, check,

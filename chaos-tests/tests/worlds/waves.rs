@@ -1,8 +1,8 @@
 //! Worlds in which notices come in waves, and each node's transfers share its link. A wave may come
 //! during an upload, or just after a silent loss. A save takes a tenth of a notice to three notices.
 
-use job::spec::Sharding;
-use world::{Micros, Random, unstable::Volume};
+use layouts::Sharding;
+use world::{Micros, Random, Volume};
 
 use crate::{
     Scenario, check, check_without_excuses,
@@ -160,7 +160,7 @@ fn stop_5_a_drained_node_hands_over_and_then_finishes_its_upload() {
         job.until(|job| !job.exits.is_empty());
         assert_eq!(job.exits, [(seed as usize, "Left".into())]);
         let state = job.world.state().expect("a job");
-        assert!(state.checkpoints.contains_key(&job::Step(10)), "seed={seed}");
+        assert!(state.checkpoints.contains_key(&job_types::Step(10)), "seed={seed}");
         assert!(job.mesh().len() == 3 && job.applied > 30, "seed={seed}: step {}", job.applied);
     }
 }

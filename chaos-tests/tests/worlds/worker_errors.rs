@@ -1,11 +1,10 @@
 //! BLAME-1: worlds in which workers report a fatal error or crash. One bad node never ends the job, and an
 //! error that is not a node's ends the job and blames no node.
 
-use job::{Step, mesh::Parallel, spec::Sharding, state::Phase, unstable::Event};
-use world::{
-    Random, Settings,
-    unstable::{ErrorScope, WorkerError},
-};
+use job::{state::Phase, vocabulary::Event};
+use job_types::Step;
+use layouts::{Sharding, mesh::Parallel};
+use world::{ErrorScope, Random, Settings, WorkerError};
 
 use crate::{
     scripted::{SECOND, Script, endless},

@@ -6,7 +6,6 @@ use clap::Args;
 
 /// Arguments of `elastic bench data`.
 #[derive(Clone, Debug, Args)]
-#[non_exhaustive]
 pub struct BenchDataArgs {
     /// Plain text files. They are split into documents of about 4 kB.
     #[arg(value_name = "TEXT", required = true)]

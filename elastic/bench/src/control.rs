@@ -6,9 +6,9 @@ use std::fmt::Write as _;
 use anyhow::{Error, Result};
 use common::{exit::Exit, print::print};
 use serde::Serialize;
-use world::{
-    scale::{Figures, LINK, Traffic},
-    unstable::{gpus_per_node, measure_with_search},
+use world::scale::{
+    Figures, LINK, Traffic,
+    cluster::{gpus_per_node, measure_with_search},
 };
 
 use crate::{ControlArgs, write_file};

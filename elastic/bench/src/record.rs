@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use chaos::{Group, History};
-use job::{report::ResumeTiming, unstable::Event};
+use job::{report::ResumeTiming, vocabulary::Event};
 
 /// Microseconds since the Unix epoch, on this machine's clock.
 pub(super) type Micros = u64;

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result};
-use chaos::{Group, History, unstable};
+use chaos::{Group, History};
 use clap::{Args, ValueEnum};
 use common::{error::describe, print::print, scratch::Scratch};
 use serde::Serialize;
@@ -17,7 +17,6 @@ use super::{CONFIG, Failure, RecoveryArgs, failed, launch, record::Micros, round
 const LONGEST_PAUSE: Duration = Duration::from_secs(720);
 
 #[derive(Clone, Debug, Default, Args)]
-#[expect(missing_docs, reason = "clap would take them for the description of the command")]
 pub struct SilentArgs {
     /// Let nodes vanish without a TCP reset instead of killing them, in these cases or in all.
     #[arg(long, value_name = "CASE,…", num_args = 0..=1, require_equals = true, value_delimiter = ',')]
@@ -89,7 +88,7 @@ fn sample(group: &Group, nodes: usize, case: Case) -> Result<Micros> {
         .wait("automatic recovery from quorum loss", PATIENCE, is_automatic)
         .map_err(Error::msg)?;
     let voters = if nodes < 5 { 3 } else { 5 };
-    let all_voters = || unstable::voters(group, "n1").filter(|found| found.len() == voters);
+    let all_voters = || chaos::voters(group, "n1").filter(|found| found.len() == voters);
     let mut leader_first =
         group.wait("full set of voters", PATIENCE, all_voters).map_err(Error::msg)?;
     let mut others = group.cluster().nodes_with_worker();
@@ -101,7 +100,7 @@ fn sample(group: &Group, nodes: usize, case: Case) -> Result<Micros> {
         Case::Quorum => &leader_first[..=voters / 2],
         Case::AllButOne => &leader_first[..leader_first.len() - 1],
     };
-    let frozen_at = unstable::freeze(group, silent).map_err(Error::msg)?;
+    let frozen_at = chaos::freeze(group, silent).map_err(Error::msg)?;
     // The step in progress may still complete, so wait for a step of the next sealed generation.
     let pause = || {
         let history = history();

@@ -9,18 +9,16 @@ use std::{
 };
 
 use dcp::{Checkpoint, Dir, Folder, folder::live};
-use job::{
-    report::{CHECKSUM_TAG, FinalReport},
-    unstable::Event,
-};
+use job::vocabulary::Event;
+use job_types::finish::{CHECKSUM_TAG, FinalReport};
 use report::node_folders;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Error,
+    Error, Injected,
     injector::Progress,
     local_job::{LocalJob, Step},
-    unstable::{Injected, Kind},
+    scenario::Kind,
 };
 
 /// The result of one check, or of a whole experiment.
@@ -421,13 +419,14 @@ mod tests {
 
     #[test]
     fn a_rollback_is_found_in_the_seals_or_in_the_metrics() {
-        use job::{Era, Generation, plan::Timestamp};
+        use job::plan::Timestamp;
+        use job_types::{Era, Generation};
         let (era, generation, at) = (Era(0), Generation(2), Timestamp(100));
         let sealed = |step, tier: &str| {
-            let (restore, tier, reason) = (job::Step(step), tier.into(), String::new());
+            let (restore, tier, reason) = (job_types::Step(step), tier.into(), String::new());
             Event::Sealed { era, generation, restore, tier, reason, at }
         };
-        let (step, timing) = (job::Step(1), Default::default());
+        let (step, timing) = (job_types::Step(1), Default::default());
         let resumed =
             || Event::Resumed { era, generation, step, timing, incident: None, pause: None, at };
         let line = |generation, step, seen| Step { generation, step, seen, ..Step::default() };

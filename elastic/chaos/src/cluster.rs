@@ -25,7 +25,6 @@ pub struct Cluster {
 
 /// Which processes of a node are killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Target {
     /// One worker.
     Worker,

@@ -8,15 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::{timeouts::Timeouts, unstable::Event};
+use job::{timeouts::Timeouts, vocabulary::Event};
 use serde::Serialize;
 
 use crate::{
-    Check, Verdict, checks, goodput,
-    injector::Injector,
-    local_job::LocalJob,
-    lost_steps, outputs, pauses,
-    unstable::{Injected, Kind, Scenario},
+    Check, Injected, Scenario, Verdict, checks, goodput, injector::Injector, local_job::LocalJob,
+    lost_steps, outputs, pauses, scenario::Kind,
 };
 
 /// A job to test.
@@ -158,7 +155,7 @@ pub fn run(
         checks,
         faults,
         // Steps are timed by the workers and availability by polling, which may differ a little.
-        goodput: job::unstable::cost::goodput(kept_steps, step_node_seconds, available),
+        goodput: layouts::cost::goodput(kept_steps, step_node_seconds, available),
         duration_s,
         steps: job.max_step,
         recoveries,

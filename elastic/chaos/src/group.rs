@@ -37,7 +37,6 @@ enum Launcher {
 
 /// Which node [`Group::choose`] puts first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Victim {
     /// Any node.
     Any,

@@ -25,34 +25,20 @@ mod random;
 mod record;
 mod resources;
 pub mod scenario;
-mod shrink;
+pub mod shrink;
 mod subnet;
 mod text;
 pub mod trace;
 
 pub use checks::{Check, Verdict};
 pub use cluster::{Cluster, Target};
-pub use experiment::{Error, Experiment};
-pub use group::{Group, Victim};
+pub use experiment::{Error, Experiment, Outcome, run};
+pub use group::{Group, Victim, freeze, voters};
+pub use injector::Injected;
 pub use nodes::{Commands, Nodes, Place};
 pub use process::{Process, Role, processes, send};
 pub use random::{Random, SEED};
 pub use record::{Event, History, Line, wall_clock};
 pub use resources::{Resources, Sockets, shared_memory};
 pub use scenario::schedule::Scenario;
-
-/// Not a stable interface: see `job::unstable`.
-#[doc(hidden)]
-pub mod unstable {
-    pub use crate::{
-        experiment::{Outcome, run},
-        group::{freeze, voters},
-        injector::Injected,
-        scenario::{
-            fault::Fault,
-            kind::{Kind, Phase},
-            schedule::Scenario,
-        },
-        shrink::shrink,
-    };
-}
+pub use shrink::shrink;

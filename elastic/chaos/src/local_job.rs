@@ -12,8 +12,9 @@ use std::{
 };
 
 use actors::{agent::Request, observer::LogReader};
-use job::{report::FinalReport, unstable::Event};
-use report::unstable::Events;
+use job::vocabulary::Event;
+use job_types::finish::FinalReport;
+use report::Events;
 use serde::Deserialize;
 
 use crate::{

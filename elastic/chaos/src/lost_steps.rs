@@ -1,9 +1,9 @@
 //! Checks GRAY-1: a job loses steps only after a fault has killed a process or corrupted its state.
 //! Each generation starts with a seal, which names the step to `restore` and its source (`tier`).
 
-use job::unstable::Event;
+use job::vocabulary::Event;
 
-use crate::{Verdict, checks::Finding, local_job::Step, unstable::Injected};
+use crate::{Injected, Verdict, checks::Finding, local_job::Step};
 
 /// Microseconds by which the job's clock, which stamps its events, may differ from the harness's.
 const CLOCK_TOLERANCE: u64 = 250_000;
@@ -72,7 +72,8 @@ pub(crate) fn check<'a>(
 
 #[cfg(test)]
 mod tests {
-    use job::{Era, Generation, plan::Timestamp};
+    use job::plan::Timestamp;
+    use job_types::{Era, Generation};
 
     use super::*;
 
@@ -80,7 +81,7 @@ mod tests {
         Event::Sealed {
             era: Era(0),
             generation: Generation(generation),
-            restore: job::Step(step),
+            restore: job_types::Step(step),
             tier: tier.into(),
             reason: String::new(),
             at: Timestamp(1_000_000 * generation),

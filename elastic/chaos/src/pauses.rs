@@ -5,14 +5,9 @@
 
 use std::time::Duration;
 
-use job::unstable::Event;
+use job::vocabulary::Event;
 
-use crate::{
-    Verdict,
-    checks::Finding,
-    local_job::Step,
-    unstable::{Injected, Kind},
-};
+use crate::{Injected, Verdict, checks::Finding, local_job::Step, scenario::Kind};
 
 /// The longest pauses, in multiples of the job's failure budget (`Timeouts::budget`).
 const WITH_QUORUM: u32 = 5;

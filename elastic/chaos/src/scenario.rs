@@ -8,6 +8,10 @@ use std::{fmt, str::FromStr, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
+pub use self::{
+    fault::Fault,
+    kind::{Kind, Phase},
+};
 use crate::nodes::{node_index, node_name};
 
 /// The most nodes of a run on one machine.

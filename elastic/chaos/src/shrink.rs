@@ -1,6 +1,6 @@
 //! Reduces a failing scenario by delta debugging.
 
-use crate::unstable::Scenario;
+use crate::Scenario;
 
 /// Each attempt trains the job twice.
 const MAX_ATTEMPTS: usize = 64;

@@ -9,9 +9,8 @@ use std::{
 use time::{PrimitiveDateTime, format_description::well_known::Iso8601};
 
 use crate::{
-    Random,
-    scenario::{Node, Time},
-    unstable::{Fault, Kind, Scenario},
+    Random, Scenario,
+    scenario::{Fault, Kind, Node, Time},
 };
 
 const FORMATS: &str = "expected `MILLISECONDS,add|remove,NODE` or `YYYY-MM-DD, HH:MM:SS, COUNT`";

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, bail};
 use hub::weights;
-use job::model::{Extensions, Family, Features, Scores, hugging_face::Pretrained};
+use layouts::model::{Extensions, Family, Features, Scores, hugging_face::Pretrained};
 use serde_json::json;
 
 use super::{

@@ -35,7 +35,6 @@ const NO_TEMPLATE: &str = "the model has no chat template: use its instruction-t
                            set sft.chat_template to a Jinja file";
 
 /// One record of a fine-tuning dataset.
-#[expect(missing_docs, reason = "the names of the formats")]
 pub enum Example {
     Instruction(Instruction),
     Conversation { messages: Vec<Value>, tools: Option<Value> },
@@ -43,7 +42,6 @@ pub enum Example {
 
 /// An Alpaca record. A missing field is empty.
 #[derive(Default)]
-#[expect(missing_docs, reason = "the names of the format")]
 pub struct Instruction {
     pub system: String,
     pub instruction: String,
@@ -53,8 +51,6 @@ pub struct Instruction {
 
 /// A text, and the byte ranges of the responses in it.
 #[derive(Default)]
-#[expect(missing_docs, reason = "said above")]
-#[non_exhaustive]
 pub struct Rendered {
     pub text: String,
     pub responses: Vec<Range<usize>>,

@@ -115,7 +115,7 @@ mod tests {
     fn agents_read_the_values_that_the_schema_has() {
         use std::time::Duration;
 
-        use job::unstable::JobSettings;
+        use job::settings::JobSettings;
         let parse = |config: Config| JobSettings::parse(&serde_json::to_string(&config).unwrap());
         let mut config = Config::default();
         let checkpoint_folder = config.checkpoint.folder.clone();
@@ -135,7 +135,7 @@ mod tests {
             recovery: !config.checkpoint.recovery,
             background_connect: !config.elastic.background_connect,
             min_growth: 25,
-            probe_links: job::unstable::links::Mode::Always,
+            probe_links: job::probe::Mode::Always,
             storage_timeout: Duration::from_secs(7),
             max_node_failures: 0,
             health_command: Some("true".into()),

@@ -1,12 +1,12 @@
 //! Builds the cost model, which estimates a layout's memory and step time, from the configuration.
 
 use anyhow::{Result, bail};
-use job::{
+use layouts::{
+    Sharding,
+    cost::{Costs, Kernels, Machine, Model, ScriptMemory},
     estimate::{Estimator, GpuOptions},
     mesh::Mesh,
     model::{BaseFormat, Declaration, Float8Recipe},
-    spec::Sharding,
-    unstable::cost::{Costs, Kernels, Machine, Model, ScriptMemory},
 };
 
 use super::{

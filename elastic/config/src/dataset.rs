@@ -7,8 +7,8 @@ use std::{
 
 use anyhow::{Result, anyhow, bail};
 use datasets::mixture;
-pub use hub::tokenizer::describe;
-use job::tokens::{DATASET_FILE, Tokenizer};
+use hub::tokenizer::describe;
+use job_types::tokens::{DATASET_FILE, Tokenizer};
 
 use crate::{Config, schema::MaskType};
 

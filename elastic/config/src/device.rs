@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
 use common::{error::describe, print::grouped, process};
-use job::{
+use layouts::{
+    cost::{GPUS, GpuModel, Speeds},
     estimate::Rates,
-    unstable::cost::{GPUS, GpuModel, Speeds},
 };
 
 use super::{

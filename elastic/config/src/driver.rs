@@ -2,10 +2,7 @@
 
 use std::path::Path;
 
-use transport::collective::{
-    Libraries,
-    unstable::{driver_error, driver_version},
-};
+use transport::collective::{Libraries, driver_error, driver_version};
 
 const STUB_LIBRARY: u32 = 34;
 const NO_DEVICE: u32 = 100;

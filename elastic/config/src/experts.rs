@@ -4,9 +4,9 @@
 //! the model, as in torchtitan: each computes one local batch of a micro-batch.
 
 use anyhow::{Result, bail, ensure};
-use job::{
+use layouts::{
+    cost::Experts,
     model::{Declaration, Elements, Footprint, Moe, Outline, Split},
-    unstable::cost::Experts,
 };
 
 use super::Config;
@@ -146,7 +146,7 @@ impl Config {
 
 #[cfg(test)]
 mod tests {
-    use job::model::Features;
+    use layouts::model::Features;
 
     use super::{
         super::{Key, schema::MaskType},

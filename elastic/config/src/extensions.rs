@@ -7,7 +7,7 @@ mod targets;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use job::model::{BaseFormat, Extensions, Float8, Float8Recipe, Lora, Outline};
+use layouts::model::{BaseFormat, Extensions, Float8, Float8Recipe, Lora, Outline};
 
 use super::{
     Config, Key, Origin, Resolved,
@@ -59,7 +59,6 @@ impl Field for NameList {
 
 /// How instructions and conversations become text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum PromptStyle {
     /// The chat template if there is one, and otherwise Alpaca's prompt.
     Auto,
@@ -80,7 +79,6 @@ choices!(PromptStyle {
 
 /// How LitGPT makes Alpaca records of a dataset that has another form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
-#[non_exhaustive]
 pub enum LitgptRecords {
     /// The first question and answer of each conversation.
     Deita,
@@ -170,7 +168,7 @@ impl Config {
             if self.is_foreign() {
                 bail!("lora.trainable_token_indices needs a built-in model: remove it");
             }
-            job::unstable::set_lora_tokens(&mut lora, text, self.shape()?.vocab_size)
+            layouts::model::extensions::set_lora_tokens(&mut lora, text, self.shape()?.vocab_size)
                 .map_err(anyhow::Error::msg)?;
         }
         if !self.is_foreign() {

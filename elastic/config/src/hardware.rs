@@ -2,7 +2,7 @@
 //!
 //! A job that continues another takes that one's precision, on whichever machine (TRAJ-1).
 
-use job::unstable::cost::GpuModel;
+use layouts::cost::GpuModel;
 
 use super::{
     Config, Field, Resolved, Start, machine,

@@ -147,8 +147,12 @@ impl Config {
     }
 
     /// The step after which the job is finished. A seed checkpoint is a job without steps.
-    pub fn last_step(&self) -> job::Step {
-        job::Step(if self.checkpoint.create_seed_checkpoint { 0 } else { self.training.steps })
+    pub fn last_step(&self) -> job_types::Step {
+        job_types::Step(if self.checkpoint.create_seed_checkpoint {
+            0
+        } else {
+            self.training.steps
+        })
     }
 
     /// Length of the learning-rate schedule.

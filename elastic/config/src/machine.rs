@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use actors::unstable::cgroup_memory_limit;
+use actors::agent::processes::oom::cgroup_memory_limit;
 use transport::collective::{Gpu, Libraries};
 
 /// Bytes of memory and swap, or of memory alone where a control group has a limit; none where

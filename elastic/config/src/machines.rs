@@ -1,13 +1,14 @@
 //! Describes machines and GPUs to the cost model, and derives each rank's memory budgets from it.
 
 use anyhow::{Context, Result};
-use job::{
-    NodeId,
+use job::measurements::Profile;
+use job_types::NodeId;
+use layouts::{
+    cost::{Costs, Evaluation, GPUS, GpuModel, HEADROOM, Machine, Node},
     estimate::{Estimator, Rates},
     mesh::Mesh,
     peers::{Host, Policy},
     recompute::Recompute,
-    unstable::cost::{Costs, Evaluation, GPUS, GpuModel, HEADROOM, Machine, Node, Profile},
 };
 
 use super::{

@@ -3,7 +3,7 @@
 
 use anyhow::{Result, bail};
 use common::print::{bytes, counted};
-use job::{estimate::Memory, mesh::Mesh, model::BaseFormat};
+use layouts::{estimate::Memory, mesh::Mesh, model::BaseFormat};
 
 use super::{
     Config,

@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use job::model::{self, Family, Footprint, NAMES, PRETRAINED, RopeScaling, Shape};
+use layouts::model::{self, Family, Footprint, NAMES, PRETRAINED, RopeScaling, Shape};
 
 use super::{Config, Context};
 

@@ -3,7 +3,7 @@
 use anyhow::{Result, bail, ensure};
 use common::error::describe;
 use hub::{flavor, litgpt, new_config, parse, pretty};
-use job::model::{
+use layouts::model::{
     Family, Features, Shape,
     hugging_face::{self as format, Pretrained},
 };
@@ -184,8 +184,8 @@ mod tests {
     #[test]
     fn what_is_written_is_the_shape_again() {
         for name in Family::names() {
-            for flavor in job::model::flavors(name) {
-                let shape = job::model::find(name, flavor).expect("a flavor");
+            for flavor in layouts::model::flavors(name) {
+                let shape = layouts::model::find(name, flavor).expect("a flavor");
                 let text = hub::config(&shape, 2048, "float32", None);
                 let config: Value = serde_json::from_slice(&text).expect("JSON");
                 let is_softmax = name == "deepseek_v3" && !["671B", "byte-1M"].contains(flavor);
@@ -202,8 +202,8 @@ mod tests {
         std::fs::write(folder.path().join(litgpt::WEIGHTS_FILE), "").unwrap();
         let mut exported = Vec::new();
         for name in Family::names() {
-            for size in job::model::flavors(name) {
-                let mut model = flavor(&job::model::find(name, size).unwrap(), 2048);
+            for size in layouts::model::flavors(name) {
+                let mut model = flavor(&layouts::model::find(name, size).unwrap(), 2048);
                 let Ok(text) = litgpt_config(&model, 2048) else { continue };
                 std::fs::write(folder.path().join(litgpt::CONFIG_FILE), text).unwrap();
                 model.shape.enable_weight_tying = false;
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn another_model_says_what_to_write() {
-        let shape = job::model::find("llama3", "debugmodel").expect("a flavor");
+        let shape = layouts::model::find("llama3", "debugmodel").expect("a flavor");
         let config = json!({
             "model_type": "llama", "hidden_size": 576, "num_hidden_layers": 6,
             "num_attention_heads": 16, "rope_scaling": null, "rms_norm_eps": 1e-5,

@@ -1,6 +1,7 @@
 //! Tells the cost model the sizes and FLOPs of the matrices that Muon orthogonalizes.
 
-use job::{optimizer::ParamGroup, unstable::cost::Muon};
+use job_types::optimizer::ParamGroup;
+use layouts::cost::Muon;
 
 use super::{Config, schema::Algorithm};
 

@@ -1,13 +1,13 @@
 //! From the keys of the section `parallelism` to what is asked of the mesh.
 
 use anyhow::Result;
-use datasets::unstable::Compaction;
-use job::{
+use datasets::Compaction;
+use layouts::{
+    Sharding,
     estimate::Estimator,
     mesh::{Mesh, Parallel},
     pipeline::Schedule,
     recompute::Recompute,
-    spec::Sharding,
 };
 
 use super::{

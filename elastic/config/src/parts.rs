@@ -4,7 +4,7 @@
 use std::cmp::Ordering;
 
 use anyhow::{Context, Result, anyhow, bail};
-use job::{mesh::Deal, pipeline::Schedule};
+use layouts::{mesh::Deal, pipeline::Schedule};
 
 use super::Config;
 

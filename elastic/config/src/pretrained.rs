@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use common::{error::describe, print::quoted};
 use dcp::storage::is_url;
 use hub::{CONFIG_FILE, Files, assets, is_commit, peft, weights};
-use job::model::{PRETRAINED, hugging_face::Pretrained};
+use layouts::model::{PRETRAINED, hugging_face::Pretrained};
 
 use super::{
     Config, Key, Resolved, Scope, model_json,
@@ -62,7 +62,8 @@ fn follow_paths(resolved: &mut Resolved) -> Result<()> {
 /// The folder that `model.hf_assets_path` means. Like `--tokenizer`, it may name the file in it.
 #[must_use]
 pub fn assets_folder(path: &str) -> &str {
-    match path.strip_suffix(job::tokens::TOKENIZER_FILE).filter(|_| Path::new(path).is_file()) {
+    match path.strip_suffix(job_types::tokens::TOKENIZER_FILE).filter(|_| Path::new(path).is_file())
+    {
         Some("") => ".",
         folder => folder.filter(|it| it.ends_with('/')).unwrap_or(path),
     }
@@ -189,7 +190,7 @@ impl Config {
     /// The folder with the model's `tokenizer.json`. PEFT saves an adapter without one.
     pub fn tokenizer_folder(&self) -> Option<PathBuf> {
         let own = PathBuf::from(self.model.hf_assets_path.as_ref()?);
-        let has_one = |folder: &PathBuf| folder.join(job::tokens::TOKENIZER_FILE).exists();
+        let has_one = |folder: &PathBuf| folder.join(job_types::tokens::TOKENIZER_FILE).exists();
         Some(own.clone()).filter(has_one).or_else(|| peft::base(&own).filter(has_one))
     }
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use datasets::mixture;
-use job::optimizer::{MuonOptions, ParamGroup};
+use job_types::optimizer::{MuonOptions, ParamGroup};
 
 use super::{
     Config,

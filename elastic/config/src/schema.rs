@@ -2,11 +2,11 @@
 //! the command line and the identity of a job follow from it: a new key is one
 //! row here and the code that honours it.
 
-use job::{model::Scores, unstable::JobSettings};
+use Allowed::{Above, Anything, AutoOr, Below, Integers, NonEmpty, Reals};
+use job::settings::JobSettings;
+use layouts::model::{BaseFormat, Float8Recipe, Scores};
 
 use super::value::{Allowed, Field, Kind, Value};
-use Allowed::{Above, Anything, AutoOr, Below, Integers, NonEmpty, Reals};
-use job::model::{BaseFormat, Float8Recipe};
 
 /// Whose decision a key is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +65,6 @@ macro_rules! schema {
         $(
             $(#[doc = $about])+
             #[derive(Clone, Debug, PartialEq)]
-            #[non_exhaustive]
             pub struct $Section {$(
                 $(#[doc = $help])+
                 pub $key: $type,
@@ -75,7 +74,6 @@ macro_rules! schema {
         /// The configuration of a job. Its JSON form goes through the same
         /// checks as a file.
         #[derive(Clone, Debug, PartialEq)]
-        #[non_exhaustive]
         pub struct Config {$(
             $(#[doc = $about])+
             pub $section: $Section,
@@ -660,7 +658,7 @@ schema! {
         /// Minimum number of nodes. With fewer, the job waits.
         min_nodes: u32 = 1, Integers(1, 1 << 16), Job;
         /// Maximum number of training nodes. Additional nodes are idle spares.
-        max_nodes: u32 = job::unstable::DEFAULT_MAX_NODES, Integers(1, 1 << 16), Job;
+        max_nodes: u32 = job::settings::DEFAULT_MAX_NODES, Integers(1, 1 << 16), Job;
         /// Number of worker processes on this node, one per GPU. If unset, one for each visible GPU,
         /// or 1 on the CPU.
         nproc_per_node: u32 = 1, Integers(1, 1024), Node;
@@ -702,7 +700,7 @@ schema! {
         peer_copies: PeerCopies = PeerCopies::Auto, Anything, Job;
         /// Peer copies of each shard, as far as host memory allows. So many nodes can be lost at
         /// once without a rollback.
-        max_peer_copies: u32 = job::peers::DEFAULT_COPIES, Integers(1, 8), Job later;
+        max_peer_copies: u32 = layouts::peers::DEFAULT_COPIES, Integers(1, 8), Job later;
         /// Create the NCCL communicators for a join or a departure while the old mesh still trains.
         background_connect: bool = JobSettings::DEFAULT.background_connect, Anything, Job later;
         /// Joining nodes are idle until they add this many percent to the ranks, or until the mesh

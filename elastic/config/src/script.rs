@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use job::spec::Sharding;
+use layouts::Sharding;
 
 use super::{
     Config, Key, Origin, Resolved, Start, resolve, schema::KEYS, source::Assignment, value::Value,
@@ -117,7 +117,7 @@ impl Config {
         });
         if start.resumed_job().is_some() {
             let folder = dcp::Folder::look(dcp::Dir::at(&self.checkpoint_folder()).ok()?);
-            let previous = actors::unstable::previous_job(&folder)?;
+            let previous = actors::agent::restart::previous(&folder)?;
             let stopped_at = previous.finished.filter(|step| *step < job.last_step());
             stored["has_trained"] = previous.checkpoint.or(previous.finished).is_some().into();
             stored["stopped_at"] = stopped_at.map(|step| step.0).into();

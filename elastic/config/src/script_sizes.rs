@@ -1,10 +1,10 @@
 //! Converts the model sizes that a Python script reports to the inputs of the cost model.
 
 use anyhow::{Result, anyhow};
-use job::{
+use layouts::{
+    cost::{Activations, Frozen, ScriptMemory, UnitBytes},
     estimate::{Estimator, Rates},
     model::{Elements, Facts, Footprint},
-    unstable::cost::{Activations, Frozen, ScriptMemory, UnitBytes},
 };
 use serde::Deserialize;
 
@@ -12,7 +12,6 @@ use super::Config;
 
 /// What `elastic.fit` reports in `job.script_sizes`. Sizes are in bytes.
 #[derive(Clone, Copy, Debug, Deserialize)]
-#[non_exhaustive]
 pub struct ScriptSizes {
     /// The number of parameters.
     pub parameters: u64,
@@ -45,7 +44,6 @@ pub struct ScriptSizes {
 
 /// What a `Trainer` computes, as the package's `_model/work.py` counts it.
 #[derive(Clone, Copy, Debug, Deserialize)]
-#[non_exhaustive]
 pub struct Work {
     /// These four are those of a micro-batch. `bytes` are moved by all other kernels.
     matmul_flops: f64,

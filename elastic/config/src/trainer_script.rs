@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use hub::{is_commit, weights};
-use job::spec::Sharding;
+use layouts::Sharding;
 
 use super::{
     Config, Key, Origin, Resolved, Start, applies_to_scripts,

@@ -1,6 +1,6 @@
 //! Types of keys that are no plain values: choices with their spellings, and lists.
 
-use job::model::{NAMES, flavors};
+use layouts::model::{NAMES, flavors};
 
 use super::value::{Field, Kind, Value, choices};
 
@@ -33,7 +33,6 @@ choices!(MaskType { MaskType::Causal = "causal", MaskType::BlockCausal = "block_
 
 /// The choices of `optimizer.name`. The engine finds each by its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Algorithm {
     /// Adam with decoupled weight decay.
     AdamW,
@@ -53,7 +52,6 @@ choices!(Algorithm {
 
 /// The factor on Muon's learning rate for a matrix of A rows and B columns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum AdjustLr {
     /// 0.2 √max(A, B).
     MatchRmsAdamW,
@@ -376,7 +374,6 @@ impl Field for Parts {
 
 /// Types that models are exported in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-#[allow(missing_docs, reason = "PyTorch's names")]
 pub enum ExportDtype {
     Float32,
     Float16,
@@ -458,7 +455,6 @@ choices!(Stragglers {
 
 /// When the links between nodes are tested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ProbeLinks {
     /// After a collective failure without a culprit, and when steps may be too slow.
     Auto,
@@ -475,7 +471,6 @@ choices!(ProbeLinks {
 
 /// What identifies the final weights and state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum FinalDigest {
     /// SHA-256 for small models, and both kinds for large ones.
     Auto,

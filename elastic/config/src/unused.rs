@@ -1,10 +1,10 @@
 //! Notes on the keys that are set, but have no effect because of other keys.
 
-use anyhow::{Result, ensure};
 use std::path::Path;
 
+use anyhow::{Result, ensure};
 use datasets::mixture;
-use job::model::{Family, Shape};
+use layouts::model::{Family, Shape};
 
 use super::{
     Config, Key, Origin, Resolved,
@@ -34,7 +34,7 @@ const NO_EFFECT: [NoEffect; 11] = [
     (&["dataset_text_key"], is_plain_text, "on plain text"),
     (
         &["tiled_loss"],
-        |it| it.model.pretrained.is_none() || it.model.flavor.0 == job::model::PRETRAINED,
+        |it| it.model.pretrained.is_none() || it.model.flavor.0 == layouts::model::PRETRAINED,
         "in the built-in engine",
     ),
     (

@@ -6,7 +6,7 @@ use hub::{
     merged::{Changes, VOCABULARY},
     weights::{Names, lost_bias_warning},
 };
-use job::model::{Family, Moe};
+use layouts::model::{Family, Moe};
 
 use crate::Config;
 

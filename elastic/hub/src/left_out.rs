@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use common::console;
 use dcp::{
     Dtype, Region,
-    convert::{Error, Source, Tensor, cast},
-    unstable::omitted,
+    convert::{Error, Source, Tensor, cast, omitted::omitted},
 };
 use parking_lot::Mutex;
 

@@ -33,7 +33,6 @@ use serde_json::{Value, json};
 
 use crate::tokenizer::{SPECIAL_FILE, Tokenizer};
 pub use download::{Files, has_token, is_commit, needs_token, set_unavailable, was_unavailable};
-pub use layouts::unstable::is_tied;
 
 /// The file that describes a model.
 pub const CONFIG_FILE: &str = "config.json";

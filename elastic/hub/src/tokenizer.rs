@@ -6,7 +6,6 @@
 
 mod encoder;
 mod special;
-#[doc(hidden)]
 pub mod untrained;
 pub mod verbatim;
 
@@ -186,7 +185,6 @@ impl Tokenizer {
     }
 
     /// The tokens of one text, with nothing around them; on this thread.
-    #[doc(hidden)]
     pub fn encode_one(&self, text: &str) -> Result<Vec<u32>, Error> {
         Ok(match self {
             Self::Byte => text.bytes().map(u32::from).collect(),
@@ -197,7 +195,6 @@ impl Tokenizer {
     }
 
     /// [`Self::encode_one`], with the bytes of the text that each token stands for.
-    #[doc(hidden)]
     pub fn encode_with_offsets(&self, text: &str) -> Result<Vec<(u32, Range<usize>)>, Error> {
         let Self::File(file) = self else {
             return Ok(text.bytes().zip(0..).map(|(byte, at)| (byte.into(), at..at + 1)).collect());
@@ -215,7 +212,6 @@ impl Tokenizer {
     }
 
     /// The first special token in a text, or else its first added token that is not whitespace.
-    #[doc(hidden)]
     #[must_use]
     pub fn control_token(&self, text: &str) -> Option<u32> {
         let added = self.file()?.inner.get_added_tokens_decoder();
@@ -227,7 +223,6 @@ impl Tokenizer {
 
     /// How the ids of two tokenizers differ in meaning, if they do. Added tokens may differ, as they
     /// do between a base model and its chat version.
-    #[doc(hidden)]
     pub fn difference(&self, other: &Self) -> Option<String> {
         const PROBE: &str = "It's 12345 O'Clock,\n\n  naïve café: 語";
         let files = match (self, other) {

@@ -70,7 +70,7 @@ impl Names {
             let rows = &rows[first..];
             let is_listed = rows.iter().any(|row| row.1.iter().any(|own| name.ends_with(own)));
             (first == 0 || is_listed)
-                .then(|| dcp::unstable::hugging_face_name(self.layout(), name, rows))?
+                .then(|| dcp::convert::hugging_face::hugging_face_name(self.layout(), name, rows))?
         });
         let mut names = Vec::from_iter(names);
         names.dedup();

@@ -7,7 +7,7 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-use job::tokens::Source;
+use job_types::tokens::Source;
 use sha2::{Digest, Sha256};
 
 use super::{Error, input::Input, utf16::Utf16};

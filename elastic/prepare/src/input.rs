@@ -12,7 +12,7 @@ use common::print::counted;
 use datasets::{Folder, Split};
 use dcp::storage::{Object, is_url};
 use hub::splits;
-use job::tokens::DATASET_FILE;
+use job_types::tokens::DATASET_FILE;
 
 use super::{Error, Reader, format::Format, note};
 

@@ -6,7 +6,7 @@ use std::{fs, io, path::Path};
 use common::print::grouped;
 use datasets::manifest::Manifest;
 use dcp::storage::{Local, Storage};
-use job::tokens::Source;
+use job_types::tokens::Source;
 use serde::{Deserialize, Serialize};
 
 use super::{Error, feed::Counts, note};

@@ -1,4 +1,4 @@
-//! `elastic data prepare`: raw files become a dataset (formats: [`job::tokens`] and
+//! `elastic data prepare`: raw files become a dataset (formats: [`job_types::tokens`] and
 //! [`datasets::manifest`]).
 //!
 //! `input` lists the files and `content` decodes them. `records`, `text` and `shards`
@@ -36,11 +36,14 @@ mod utf16;
 
 use std::path::Path;
 
-use common::print::{counted, fail, grouped, print};
-use common::{console, exit::Exit};
+use common::{
+    console,
+    exit::Exit,
+    print::{counted, fail, grouped, print},
+};
 use datasets::Split;
 use hub::tokenizer::Tokenizer;
-use job::tokens::{self, Dataset, Width, digest};
+use job_types::tokens::{self, Dataset, Width, digest};
 use sha2::{Digest, Sha256};
 
 pub use self::records::MAX_RECORD_BYTES;

@@ -8,7 +8,7 @@ use std::{
 };
 
 use datasets::{Split, TokenFile, manifest::Manifest};
-use job::tokens::{HEADER_BYTES, Header, Width};
+use job_types::tokens::{HEADER_BYTES, Header, Width};
 use sha2::{Digest, Sha256};
 
 use super::{Error, Recipe};

@@ -11,7 +11,7 @@ use std::{
 
 use datasets::manifest::Manifest;
 use hub::tokenizer::{Encoder, Tokenizer};
-use job::tokens::Source;
+use job_types::tokens::Source;
 
 use super::{
     Error, Recipe,

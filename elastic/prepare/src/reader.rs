@@ -13,7 +13,6 @@ const PREPARED: &str = "prepared";
 
 /// A value of `training.dataset_reader`. Each older version lists what the next one fixed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Reader {
     /// It ignores many fields of records, and most names of held-out splits.
     Legacy = 1,

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use common::error::describe;
 use datasets::Split;
 use hub::tokenizer::Tokenizer;
-use job::tokens::{HEADER_BYTES, Header};
+use job_types::tokens::{HEADER_BYTES, Header};
 
 use super::{
     Error, Recipe,

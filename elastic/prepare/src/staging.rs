@@ -15,7 +15,7 @@ use datasets::{
     Folder, Split,
     manifest::{MANIFEST_FILE, Manifest},
 };
-use job::tokens::{DATASET_FILE, Dataset, TOKENIZER_FILE};
+use job_types::tokens::{DATASET_FILE, Dataset, TOKENIZER_FILE};
 use sha2::{Digest, Sha256};
 
 use super::{Error, journal::JOURNAL_FILE, note};

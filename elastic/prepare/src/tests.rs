@@ -2,7 +2,7 @@
 
 use std::{fs, io::Write};
 
-use job::tokens::{DATASET_FILE, HEADER_BYTES, Header, TRAIN_FILE, VALIDATION_FILE};
+use job_types::tokens::{DATASET_FILE, HEADER_BYTES, Header, TRAIN_FILE, VALIDATION_FILE};
 use sha2::{Digest, Sha256};
 
 use super::*;

@@ -14,10 +14,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::{Era, Generation, Step, failure::FailureKind, report::SCRIPT_FAILED};
+use job::{failure::FailureKind, report::SCRIPT_FAILED};
+use job_types::{Era, Generation, Step};
 use pyo3::{FromPyObject, IntoPyObject, pybacked::PyBackedBytes};
 use serde::{Deserialize, Serialize};
-use shards::{transfer::all_gather, unstable::policy::Context};
+use shards::{policy::Context, transfer::all_gather};
 use transport::collective::Communicator;
 
 use crate::{

@@ -4,7 +4,8 @@ use std::{collections::BTreeSet, path::Path};
 
 use actors::worker::Snapshot;
 use dcp::{Dtype, Region, Value};
-use job::{Step, failure::FailureKind};
+use job::failure::FailureKind;
+use job_types::Step;
 use script_export::{DESCRIPTION, OMITTED};
 use shards::{
     Buffer, Checked,
@@ -115,7 +116,7 @@ impl<S: Strategy> ScriptTrainer<S> {
 
     pub(crate) fn read_checkpoint(&mut self, path: &Path) -> Result<Step> {
         let needs = self.strategy.needs();
-        let checkpoint = dcp::unstable::open_part(path, &|fqn, saved| needs.meets(fqn, saved))
+        let checkpoint = dcp::partial::open_part(path, &|fqn, saved| needs.meets(fqn, saved))
             .map_err(classify)?;
         let values = KEYS.iter().map(|key| checkpoint.object(&format!("train_state.{key}")));
         let values = values.collect::<Result<Vec<_>, _>>().map_err(classify)?;
@@ -144,7 +145,7 @@ impl<S: Strategy> ScriptTrainer<S> {
                 fatal(format!("train_state.{} is not a history of the loss", LossMonitor::KEY))
             })?,
         };
-        trajectory::unstable::assume_data(&mut self.losses, self.data_identity);
+        trajectory::spikes::assume_data(&mut self.losses, self.data_identity);
         let trusted = optional(CHECKED_STEP)?.and_then(count).map_or(progress.step, Step);
         self.abandon_body()?;
         let abort = self.replica.abort_poll();
@@ -161,7 +162,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             saved.sort_by_key(|(entry, _)| std::cmp::Reverse(entry.nbytes));
             let (entries, blocks): (Vec<_>, Vec<_>) = saved.into_iter().unzip();
             let reads = entries.iter().map(|it| (it.name.as_str(), Region::whole(&it.shape)));
-            let mut prefetch = dcp::unstable::Prefetch::new(&checkpoint, reads);
+            let mut prefetch = dcp::load::prefetch::Prefetch::new(&checkpoint, reads);
             for (number, (entry, mut block)) in entries.iter().zip(blocks).enumerate() {
                 if abort() {
                     return Err(Failure::aborted());

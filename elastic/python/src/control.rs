@@ -10,13 +10,10 @@ use std::{
 };
 
 use actors::worker::Monitor;
-use job::{
-    Step, codec,
-    failure::FailureKind,
-    report::{FinalReport, SCRIPT_FAILED},
-};
+use job::{failure::FailureKind, report::SCRIPT_FAILED};
+use job_types::{Step, codec, finish::FinalReport};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use shards::unstable::policy::{Context, report_of};
+use shards::policy::{Context, report_of};
 use transport::collective::Communicator;
 
 use crate::{
@@ -197,7 +194,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         let folder = folder.filter(|_| self.config.checkpoint.enable).map(dcp::Dir::at);
         let Some(Ok(folder)) = folder else { return };
         let (path, since) = (dcp::Folder::look(folder).step(step.0), Instant::now());
-        let is_missing = || dcp::unstable::open_part(&path, /* wanted */ &|_, _| false).is_err();
+        let is_missing = || dcp::partial::open_part(&path, /* wanted */ &|_, _| false).is_err();
         while is_missing() && since.elapsed() < COMMIT_TIMEOUT {
             self.replica.monitor.iter().for_each(Monitor::progress);
             std::thread::sleep(POLL);

@@ -9,8 +9,8 @@ use std::{fmt, time::Instant};
 
 use job::{failure::FailureKind, report::SCRIPT_FAILED};
 use serde::{Deserialize, Serialize};
-use shards::unstable::OutOfMemory;
-use transport::collective::{Communicator, unstable::GpuFault};
+use shards::OutOfMemory;
+use transport::collective::{Communicator, GpuFault};
 
 use crate::{
     control::gather,

@@ -4,7 +4,7 @@ use std::fmt;
 
 use actors::worker::TrainerError;
 use job::{failure::FailureKind, report::SCRIPT_FAILED};
-use shards::unstable::OutOfMemory;
+use shards::OutOfMemory;
 use transport::collective;
 
 use crate::{exceptions::UNSAVABLE, replica::Raised};

@@ -33,10 +33,7 @@ use std::{
     time::Duration,
 };
 
-use actors::{
-    unstable::stacks,
-    worker::{Factory, Settings, Start, Trainer},
-};
+use actors::worker::{Factory, Settings, Start, Trainer};
 use common::error::describe;
 use config::Config;
 use parking_lot::Mutex;
@@ -61,7 +58,7 @@ impl Worker {
     #[new]
     fn new() -> PyResult<Self> {
         common::log::to(actors::observer::worker_log);
-        stacks::add_python(|dump| _ = Python::try_attach(|_| dump()));
+        actors::observer::stacks::add_python(|dump| _ = Python::try_attach(|_| dump()));
         let (replica, calls) = Replica::new();
         let (started, start) = mpsc::channel();
         std::thread::Builder::new().name("worker".into()).spawn(|| {
@@ -74,7 +71,7 @@ impl Worker {
 
     /// Records an exception for `elastic events`. `frames` is in faulthandler's format.
     fn record_exception(&self, summary: &str, frames: &str) {
-        stacks::record_exception(summary, frames);
+        actors::observer::stacks::record_exception(summary, frames);
     }
 
     /// Records why the script has ended without training, for the job's error message.
@@ -152,7 +149,7 @@ static EXIT_REASON: OnceLock<String> = OnceLock::new();
 
 /// The agent notices either the exit or the trainer's error first, so both have the reason.
 fn record_exit_reason(reason: &str) {
-    stacks::record_exit_reason(EXIT_REASON.get_or_init(|| reason.to_owned()));
+    actors::observer::stacks::record_exit_reason(EXIT_REASON.get_or_init(|| reason.to_owned()));
 }
 
 /// Skips exit handlers, because the interpreter may be in the middle of a kernel.
@@ -171,7 +168,7 @@ fn await_exit() -> ! {
 /// NCCL's environment variables to set, unless the user has set them.
 #[pyfunction]
 fn nccl_defaults() -> Vec<(&'static str, &'static str)> {
-    transport::collective::unstable::nccl_defaults()
+    transport::collective::nccl_defaults()
 }
 
 /// For a process whose torch sees no GPU: fails if the driver does.
@@ -236,7 +233,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("DEFAULT_SEED", Config::default().training.seed)?;
     module.add("NCCL_ENVIRONMENT", transport::collective::NCCL_ENVIRONMENT.to_vec())?;
     module.add_function(wrap_pyfunction!(nccl_defaults, module)?)?;
-    let optimizers = shards::unstable::optimizer::TABLE.iter().map(|row| (row.name, row.state));
+    let optimizers = shards::optimizer::element_wise::TABLE.iter().map(|row| (row.name, row.state));
     module.add("OPTIMIZER_STATE", optimizers.collect::<BTreeMap<_, _>>())?;
     module.add_function(wrap_pyfunction!(exceptions::says_out_of_memory, module)?)?;
     module.add("UNSAVABLE", exceptions::UNSAVABLE)?;

@@ -1,4 +1,4 @@
-//! A script's side of [`shards::unstable::policy`]: peer copies, integrity checks (SDC-1) and the
+//! A script's side of [`shards::policy`]: peer copies, integrity checks (SDC-1) and the
 //! balancing of stragglers (SLOW-1).
 
 use std::time::{Duration, Instant};
@@ -8,18 +8,17 @@ use config::{
     Config,
     schema::{Reduction, Stragglers},
 };
-use job::{
+use job::{failure::FailureKind, report::SCRIPT_FAILED};
+use job_types::{
     NodeId,
-    failure::FailureKind,
     integrity::{Checksum, STATE},
-    plan::Source,
-    report::SCRIPT_FAILED,
-    stragglers::Workload,
+    shard::Source,
 };
+use layouts::stragglers::Workload;
 use shards::{
     Checked, Cluster,
+    policy::{Context, Protection, Rank, Status},
     transfer::all_gather,
-    unstable::policy::{Context, Protection, Rank, Status},
 };
 use transport::collective::Communicator;
 

@@ -3,26 +3,26 @@
 use std::time::Instant;
 
 use actors::worker::Snapshot;
-use job::{
+use job_types::{
+    finish::FinalDigests,
     integrity::{Checksum, STATE},
-    plan::Source,
-    scatter::Teams,
+    shard::Source,
     shares::Shares,
-    spec::Sharding,
-    stragglers::Workload,
     tree::{self, Counter},
-    unstable::{FinalDigests, all_reduce_groups, cost::Node},
+};
+use layouts::{
+    Sharding,
+    cost::Node,
+    scatter::{Teams, teams::all_reduce_groups},
+    stragglers::Workload,
 };
 use shards::{
-    Buffer,
+    Buffer, Contact,
     accumulator::BufferSpec,
+    all_reduce::{AllReduce, Routes},
+    policy::Context,
     save::{Download, PendingSnapshot},
-    unstable::{
-        Contact,
-        all_reduce::{AllReduce, Routes},
-        policy::Context,
-        vote::cast,
-    },
+    vote::cast,
 };
 use trajectory::vote::Ballot;
 use transport::collective::{Communicator, Dtype};

@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use actors::worker::{Applied, Trainer};
 use config::Config;
-use job::{Era, Generation, JobId, Token, unstable::FinalDigests};
-use shards::unstable::policy::Context;
+use job_types::{Era, Generation, JobId, Token, finish::FinalDigests};
+use shards::policy::Context;
 use transport::collective::Solo;
 
 use crate::{

@@ -3,15 +3,13 @@
 
 use std::time::Instant;
 
-use job::codec;
+use job_types::codec;
 use sha2::{Digest, Sha256};
 use shards::{
     Buffer, Checked,
+    final_digests::{SHOWN_BYTES, TASK},
+    policy::Context,
     transfer::Transfer,
-    unstable::{
-        digests::{SHOWN_BYTES, TASK},
-        policy::Context,
-    },
 };
 use trajectory::spikes::LossMonitor;
 use transport::collective::{Communicator, Dtype};

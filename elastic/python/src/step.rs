@@ -1,9 +1,10 @@
 //! Applies a script's step and computes its validation loss, independently of the mesh (TRAJ-1).
 
 use actors::worker::Applied;
-use job::{codec, report::Usage, shares::Shares, tree};
+use job::report::Usage;
+use job_types::{codec, shares::Shares, tree};
 use sha2::{Digest, Sha256};
-use shards::unstable::policy::Context;
+use shards::policy::Context;
 use trajectory::vote::Verdict;
 
 use crate::{

@@ -3,20 +3,21 @@
 use std::{collections::BTreeSet, path::Path, time::Instant};
 
 use dcp::Checkpoint;
-use job::{
+use job_types::{
     Step,
+    finish::FinalDigests,
     integrity::Checksum,
+    shard::{Shard, Source},
+};
+use layouts::{
+    cost::{Node, ScriptMemory},
     mesh::Mesh,
-    plan::{Shard, Source},
     stragglers::Workload,
-    unstable::{
-        FinalDigests,
-        cost::{Node, ScriptMemory},
-    },
 };
 use shards::{
+    needs::Needs,
+    policy::Context,
     save::{Download, PendingSnapshot, Piece},
-    unstable::{needs::Needs, policy::Context},
 };
 use transport::collective::{self, Communicator, HostMesh, Partition};
 

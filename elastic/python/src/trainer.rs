@@ -10,29 +10,31 @@ use actors::worker::{
 use common::error::describe;
 use config::Config;
 use job::{
+    failure::FailureKind,
+    gpu_reports::KernelCheck,
+    measurements::Profile,
+    report::{Digests, SCRIPT_FAILED},
+};
+use job_types::{
     Era, Generation, Step, Token,
     explosion::Rise,
-    failure::FailureKind,
+    finish::FinalReport,
     health::Health,
+    shard::{Shard, Source},
+    shares::Shares,
+};
+use layouts::{
+    cost::{Retreat, ScriptMemory},
     mesh::{Mesh, Parallel},
     peers,
-    plan::{Shard, Source},
-    report::{Digests, FinalReport, SCRIPT_FAILED},
-    shares::Shares,
-    unstable::{
-        cost::{Profile, Retreat, ScriptMemory},
-        gpus::{self, KernelCheck},
-    },
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use shards::{
     Buffer, Checked,
-    unstable::{
-        digests::PartialHash,
-        policy::{self, Context, Diverged, Protection},
-    },
+    final_digests::PartialHash,
+    policy::{Context, Diverged, Protection},
 };
 use trajectory::{
     LossChain,
@@ -223,8 +225,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         self.parallel = start.spec.parallel;
         let kernels = Block::kernels(self.sizes.gpu).map_err(|error| error.to_string())?;
         if self.config.elastic.check_kernels {
-            shards::unstable::check_kernels::<Block>(self.sizes.gpu)
-                .map_err(|it| it.to_string())?;
+            shards::check_kernels::<Block>(self.sizes.gpu).map_err(|it| it.to_string())?;
         }
         self.free_gpu_memory = kernels.and_then(|kernels| kernels.gpu.free_memory().ok());
         Ok(settings)
@@ -374,7 +375,11 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         if self.sizes.gpu.is_some() && self.free_gpu_memory.is_none() {
             return None;
         }
-        self.config.profile(job::NodeId::new(self.node.clone()).ok()?, self.free_gpu_memory, None)
+        self.config.profile(
+            job_types::NodeId::new(self.node.clone()).ok()?,
+            self.free_gpu_memory,
+            None,
+        )
     }
 
     fn script_memory(&self) -> Option<ScriptMemory> {
@@ -382,7 +387,7 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
     }
 
     fn kernel_check(&self) -> Option<KernelCheck> {
-        let required = gpus::Verdict::unless_off(self.config.elastic.check_kernels);
+        let required = job::gpu_reports::Verdict::unless_off(self.config.elastic.check_kernels);
         self.sizes.gpu.map(|_| KernelCheck { required, fused: None, warning: None })
     }
 
@@ -467,9 +472,10 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
             this.is_new_mesh = false;
             // With `steps_optimizer`, no trial pass fits between the last step and its save.
             if this.steps_optimizer && this.progress().step.next().0 == this.config.training.steps {
-                policy::check_integrity(this, cx)?;
+                shards::policy::check_integrity(this, cx)?;
             }
-            policy::before_step(this, limit, cx)?.map_err(|diverged| this.diverged(diverged))
+            shards::policy::before_step(this, limit, cx)?
+                .map_err(|diverged| this.diverged(diverged))
         })
     }
 
@@ -496,7 +502,7 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
             if this.is_new_mesh || (this.steps_optimizer && !is_last) {
                 this.run_body(cx)?;
             }
-            policy::check_integrity(this, cx)
+            shards::policy::check_integrity(this, cx)
         })
     }
 
@@ -519,7 +525,9 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         let (step, leaves) = (self.progress().step, (self.shares.total(), SEQUENCE_PARTS));
         let blocks = S::norm_blocks(self);
         let verdict = Verdict::of(ballots, step, leaves, self.scaling.divisor, blocks);
-        Ok(job::codec::encode(&verdict.map_err(|error| TrainerError::Fatal(error.to_string()))?))
+        Ok(job_types::codec::encode(
+            &verdict.map_err(|error| TrainerError::Fatal(error.to_string()))?,
+        ))
     }
 
     fn apply(&mut self, verdict: &[u8]) -> Result<Applied, TrainerError> {
@@ -600,8 +608,9 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
                 Monitor::validating(monitor.as_ref(), || of.validate_and_settle(cx))
             });
             let loss = this.progress().loss;
-            let (report, checksums) = policy::finish(this, loss, validate, S::final_digests, cx)?
-                .map_err(|diverged| this.diverged(diverged))?;
+            let (report, checksums) =
+                shards::policy::finish(this, loss, validate, S::final_digests, cx)?
+                    .map_err(|diverged| this.diverged(diverged))?;
             this.final_checksums = checksums;
             this.end_script(report, mesh, deadline)
         })

@@ -2,13 +2,10 @@
 
 use std::{fs, io, path::Path};
 
-use actors::unstable::JobRecord;
-use job::{
-    JobId, Step,
-    mesh::Parallel,
-    model::PRETRAINED,
-    spec::{JobSpec, Sharding},
-};
+use actors::agent::folder::record::JobRecord;
+use job::spec::JobSpec;
+use job_types::{JobId, Step};
+use layouts::{Sharding, mesh::Parallel, model::PRETRAINED};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -9,16 +9,10 @@ use std::{
 };
 
 use actors::{
+    agent::folder::record::JobRecord,
     observer::{HISTORY_FILE, LogReader, read_history},
-    unstable::JobRecord,
 };
-use job::{
-    incident::History,
-    unstable::{
-        Event,
-        record::{Overview, Point},
-    },
-};
+use job::{curve::Point, incident::History, overview::Overview, vocabulary::Event};
 use serde::Deserialize;
 
 use crate::{About, observations::Observations};
@@ -242,7 +236,7 @@ impl Journal {
             folders.iter().filter_map(|folder| folder.file_name()?.to_str()).collect();
         for event in self.events.iter() {
             let Event::Planned { mesh, .. } = event else { continue };
-            let mut names = mesh.iter().map(job::NodeId::as_str);
+            let mut names = mesh.iter().map(job_types::NodeId::as_str);
             if !names.clone().any(|name| self.metrics.contains_key(name))
                 && let Some(name) = names.find(|name| local.contains(name))
             {
@@ -268,7 +262,6 @@ impl Journal {
 impl Journal {
     /// Creates an empty journal for a job of which only this checkpoint folder is available.
     #[must_use]
-    #[doc(hidden)]
     pub fn without_logs(folder: &Path) -> Self {
         Self {
             dump: None,
@@ -285,26 +278,22 @@ impl Journal {
 
     /// Whether the journal reads the logs of a dump folder.
     #[must_use]
-    #[doc(hidden)]
     pub fn has_logs(&self) -> bool {
         self.dump.is_some()
     }
 
     /// Whether the logs are those of the job with this record.
     #[must_use]
-    #[doc(hidden)]
     pub fn belongs_to(&self, record: &JobRecord) -> bool {
         self.about.as_ref().is_some_and(|about| about.job == record.job.to_string())
     }
 
     /// Sets the status that a running node has reported, which is newer than any file.
-    #[doc(hidden)]
     pub fn set_live(&mut self, overview: Option<Overview>) {
         self.live = overview;
     }
 
     /// Sets the job's latest record. Drops it if the logs belong to another job.
-    #[doc(hidden)]
     pub fn set_record(&mut self, record: JobRecord) {
         if self.dump.is_none() {
             self.about = Some(About::of_record(&record));

@@ -11,12 +11,6 @@ mod page;
 mod view;
 
 pub use about::About;
-pub use journal::{Journal, latest_history, node_folders};
+pub use journal::{Events, Journal, latest_history, node_folders};
 pub use page::{html, json, redact};
-pub use view::View;
-
-/// Not a stable interface: see `job::unstable`.
-#[doc(hidden)]
-pub mod unstable {
-    pub use crate::{journal::Events, view::set_liveness};
-}
+pub use view::{View, set_liveness};

@@ -6,8 +6,11 @@ use anyhow::{Context, Result, bail};
 use common::{console, error::describe, print::counted};
 use dcp::{
     Checkpoint, Dir, Dtype,
-    convert::{self, Progress, Report, Source, Tensor, cast, to_safetensors, write_files},
-    unstable::{Composed, Origin},
+    convert::{
+        self, Progress, Report, Source, Tensor, cast,
+        composed::{Composed, Origin},
+        to_safetensors, write_files,
+    },
 };
 use hub::{
     CONFIG_FILE, Files,

@@ -3,12 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
-use chaos::{
-    scenario::{MAX_FAULTS, MAX_NODES, Time},
-    unstable::Fault,
-};
+use chaos::scenario::{Fault, MAX_FAULTS, MAX_NODES, Time};
 use clap::{Args, value_parser};
-use job::unstable::cost::GpuModel;
+use layouts::cost::GpuModel;
 
 use super::{Target, quantity};
 
@@ -40,7 +37,6 @@ faults did not take effect.";
 /// Arguments of `elastic chaos`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = AFTER_HELP)]
-#[non_exhaustive]
 pub(crate) struct ChaosArgs {
     /// TOML configuration file. Without one, every setting has its default.
     #[arg(value_name = "CONFIG")]
@@ -161,7 +157,6 @@ pub(crate) struct SimulationArgs {
 
 /// Arguments of `elastic dashboard`.
 #[derive(Clone, Debug, Args)]
-#[non_exhaustive]
 pub(crate) struct DashboardArgs {
     /// The job.
     #[command(flatten)]
@@ -173,7 +168,6 @@ pub(crate) struct DashboardArgs {
 
 /// Arguments of `elastic report`.
 #[derive(Clone, Debug, Args)]
-#[non_exhaustive]
 pub(crate) struct ReportArgs {
     /// The job.
     #[command(flatten)]

@@ -50,7 +50,6 @@ Example:
 /// Arguments of `elastic finetune`.
 #[derive(Clone, Debug, Args)]
 #[command(override_usage = "elastic finetune MODEL --data FILE [FLAGS]", after_help = FLAGS)]
-#[non_exhaustive]
 pub(crate) struct FinetuneArgs {
     /// A model on the Hugging Face Hub, or a folder with one.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "MODEL")]

@@ -4,10 +4,10 @@ use std::sync::LazyLock;
 
 use clap::{Arg, Command};
 use clap_complete::Shell;
+use common::exit::Exit;
 use config::{Key, schema::KEYS, value::Kind};
 
 use super::{command_line, print};
-use crate::exit::Exit;
 
 /// The flags of [`KEYS`]; clap wants static names.
 static FLAGS: LazyLock<Vec<String>> = LazyLock::new(|| KEYS.iter().map(Key::full_name).collect());

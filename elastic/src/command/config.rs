@@ -1,10 +1,11 @@
 //! `elastic config import`: prints another tool's configuration as a job file.
 
 use anyhow::Result;
+use common::exit::Exit;
 use config::import::import;
 
 use super::print;
-use crate::{cli::ConfigCommand, exit::Exit};
+use crate::cli::ConfigCommand;
 
 pub(super) fn run(command: &ConfigCommand) -> Result<Exit> {
     let ConfigCommand::Import { file } = command;

@@ -21,11 +21,12 @@ use transport::collective::Gpu;
 
 pub(super) use machine::shared_memory;
 
+use common::exit::Exit;
+
 use super::{
     ExitError, bytes, counted, fail, print,
     worker::{check_engine, prepare_engine},
 };
-use crate::exit::Exit;
 
 /// Arguments of `elastic doctor`.
 #[derive(Clone, Debug, Args)]

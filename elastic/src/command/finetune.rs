@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use clap::Arg;
-use common::print::quoted;
+use common::{console, exit::Exit, print::quoted};
 use config::{
     Keys,
     import::{
@@ -16,8 +16,6 @@ use config::{
 use super::{ExitError, command_line, join_line, line::Command, parse::parse, print};
 use crate::{
     cli::{FinetuneArgs, RunArgs},
-    console,
-    exit::Exit,
     launch,
 };
 

@@ -2,8 +2,9 @@
 
 use std::{os::unix::process::CommandExt, path::Path};
 
+use common::exit::Exit;
+
 use super::{checkpoint::for_transformers, fail, worker};
-use crate::exit::Exit;
 
 pub(super) fn run(arguments: &[String]) -> Exit {
     let value = |(at, word): (usize, &String)| match word.strip_prefix("--ckpt")? {

@@ -11,16 +11,15 @@ use std::{
 };
 
 use actors::agent::Wish;
-use common::print::quoted;
+use common::{exit::Exit, print::quoted};
 use dcp::Dir;
 use job::{
+    overview::{Condition, Overview},
     plan::Timestamp,
-    unstable::record::{Condition, Overview},
 };
 use tokio::sync::mpsc;
 
 use super::fail;
-use crate::exit::Exit;
 
 const NAME: &str = ".hold";
 const TEXT: &str = "Nodes of this job exit until `elastic resume` removes this file.\n";
@@ -131,7 +130,7 @@ impl Hold {
             if let Ok(Ok(true)) = tokio::task::spawn_blocking(move || hold.is_set()).await {
                 break;
             }
-            tokio::time::sleep(job::unstable::backoff(MIN_POLL, MAX_POLL, attempt)).await;
+            tokio::time::sleep(job_types::backoff(MIN_POLL, MAX_POLL, attempt)).await;
         }
         let _ = stop_requests.send(Wish::StopJob).await;
     }

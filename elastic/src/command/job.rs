@@ -11,11 +11,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use actors::unstable::admin::request_blocking;
 use actors::{
-    agent::{AdminError, Response},
+    agent::{AdminError, Request, Response, Status, request_blocking},
     observer::LogReader,
-    unstable::admin::{Request, Status},
 };
 use anyhow::{Result, anyhow};
 use common::print::quoted;
@@ -23,14 +21,13 @@ use hub::saved::jobs_below;
 use report::node_folders;
 
 pub(super) use self::recorded::{Recorded, Unanswered};
+use common::exit::Exit;
+
 use super::{
     fail, print_line,
     remote::{Absence, Remote, RemoteArgs},
 };
-use crate::{
-    cli::{DrainArgs, Target},
-    exit::Exit,
-};
+use crate::cli::{DrainArgs, Target};
 
 /// Asks any agent of the job in a dump folder.
 pub(super) fn ask_any(dump: &Path, what: &Request) -> Result<Response, String> {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
 use common::exit::EXIT_CODES;
-use job::NodeId;
+use job_types::NodeId;
 
 use super::{
     checkpoint::CkptCommand,

@@ -32,11 +32,12 @@ mod token;
 mod usage;
 pub mod worker;
 
+use common::exit::Exit;
+
 use self::{line::Command, parse::command_line};
 use crate::cli::{BenchCommand, DataCommand, WorkerArgs};
-use crate::exit::Exit;
 pub(crate) use crate::exit_error::ExitError;
-use actors::unstable::admin::Request;
+use actors::agent::Request;
 pub(crate) use common::print::{bytes, counted, fail, grouped, print, print_line};
 pub(crate) use plan::smallest_size;
 pub use run::script::run_as_worker;
@@ -56,7 +57,7 @@ pub fn main() -> Exit {
             .unwrap_or("no message");
         eprintln!("elastic: internal error at {place}: {what}. This is a bug, please report it.");
     }));
-    dcp::storage::report_waits(Some(|line| crate::console::err(&format!("elastic: {line}"))));
+    dcp::storage::report_waits(Some(|line| common::console::err(&format!("elastic: {line}"))));
     let run = || {
         let arguments = std::env::args_os().map(std::ffi::OsString::into_string);
         let arguments = arguments.collect::<Result<Vec<_>, _>>();

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use actors::unstable::format_duration;
+use actors::agent::core::duration::format_duration;
 use job::{
+    overview::{Condition, Overview},
     plan::Timestamp,
-    unstable::record::{Condition, Overview},
 };
 
 use super::counted;

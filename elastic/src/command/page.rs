@@ -9,13 +9,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actors::unstable::JobRecord;
+use actors::agent::folder::record::JobRecord;
 use anyhow::{Context, Result, anyhow};
+use common::exit::Exit;
 use dcp::Folder;
 use hyper::{Request, StatusCode, body::Incoming, header::HOST, http::uri::Authority};
-use job::unstable::record::Overview;
+use job::overview::Overview;
 use parking_lot::Mutex;
-use report::{Journal, unstable::set_liveness};
+use report::{Journal, set_liveness};
 use tokio::sync::watch;
 
 use super::{
@@ -27,7 +28,6 @@ use super::{
 };
 use crate::{
     cli::{DashboardArgs, ReportArgs},
-    exit::Exit,
     http,
 };
 
@@ -111,7 +111,7 @@ fn open(dump: &Path, flags: &RemoteArgs) -> Result<Journal, ExitError> {
     Ok(journal)
 }
 
-fn storage_warning(status: &actors::unstable::admin::Status) -> Option<String> {
+fn storage_warning(status: &actors::agent::Status) -> Option<String> {
     StorageSummary::new(status, std::slice::from_ref(status)).warning()
 }
 

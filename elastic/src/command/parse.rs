@@ -8,7 +8,7 @@ use clap::{
     error::{ContextKind, ErrorKind},
     parser::ValueSource,
 };
-use common::error::describe;
+use common::{error::describe, exit::Exit};
 use config::{Keys, fold_arguments, home::expand_home, split_arguments, value::Value};
 
 use super::{
@@ -16,10 +16,7 @@ use super::{
     line::{Cli, Command},
     remote::RemoteArgs,
 };
-use crate::{
-    cli::{BenchCommand, torchrun},
-    exit::Exit,
-};
+use crate::cli::{BenchCommand, torchrun};
 
 /// Every command and flag.
 pub(super) fn command_line() -> clap::Command {

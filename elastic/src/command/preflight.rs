@@ -5,7 +5,7 @@
 
 use anyhow::{Context, Result, bail};
 use config::{Config, Resolved, Start};
-use job::mesh::Mesh;
+use layouts::mesh::Mesh;
 
 use super::{
     checkpoint::rehearse_export,
@@ -27,7 +27,7 @@ pub(super) fn check(resolved: &Resolved) -> Result<()> {
     check_min_nodes(config)?;
     if let Some(float8) = config.extensions()?.float8 {
         let degree = config.parallelism.tensor_parallel_degree as usize;
-        job::unstable::check_float8_shards(&float8, &config.outline()?, degree)
+        layouts::model::extensions::check_float8_shards(&float8, &config.outline()?, degree)
             .map_err(anyhow::Error::msg)?;
     }
     // A restarted LoRA job may omit the keys of its frozen weights: take them from the stored job.
@@ -62,7 +62,7 @@ pub(super) fn dry_run(
     let mut resolved = resolved.clone();
     let data = preview(&mut resolved, standalone, estimates)?;
     for what in data.unchecked.iter().chain(&initial::preview(&resolved)?) {
-        crate::console::err(&format!("elastic: note: not checked: {what}"));
+        common::console::err(&format!("elastic: note: not checked: {what}"));
     }
     Ok((resolved.config, data))
 }

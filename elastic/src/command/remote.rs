@@ -8,20 +8,17 @@ use std::{
     time::Duration,
 };
 
-use actors::{
-    agent::{
-        Response,
-        remote::{self, Client},
-        restart,
-    },
-    unstable::admin::{Request, Status, request_remote},
+use actors::agent::{
+    Request, Response, Status,
+    remote::{self, Client},
+    restart,
 };
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use config::Config;
 use dcp::{Dir, Folder};
 use tokio::runtime::{Builder, Runtime};
-use transport::control::{JoinToken, unstable::probe};
+use transport::control::{JoinToken, probe};
 
 /// The commands that take a job's folders.
 const COMMANDS: [&str; 7] = ["status", "events", "drain", "stop", "dashboard", "report", "resume"];
@@ -229,7 +226,7 @@ pub(super) struct Remote {
 
 impl Remote {
     pub(super) fn ask(&self, request: &Request) -> Result<Response> {
-        self.runtime.block_on(request_remote(&self.client, request)).map_err(anyhow::Error::msg)
+        self.runtime.block_on(self.client.ask(request)).map_err(anyhow::Error::msg)
     }
 
     pub(super) fn events(&self) -> Result<String> {
@@ -243,9 +240,7 @@ impl Remote {
         let wanted = [first.leader.as_ref(), rank_0.map(|member| &member.worker.node)];
         let nodes = first.job.live_nodes();
         let nodes = nodes.filter(|(name, _)| **name != first.node && wanted.contains(&Some(name)));
-        let ask = |address| {
-            self.runtime.block_on(request_remote(&self.client.at(address), &Request::Status))
-        };
+        let ask = |address| self.runtime.block_on(self.client.at(address).ask(&Request::Status));
         let answers = nodes.filter_map(|(_, node)| match ask(node.address) {
             Ok(Response::Status(status)) => Some((*status)),
             _ => None,

@@ -3,12 +3,14 @@
 use std::{path::Path, time::Duration};
 
 use actors::{
-    unstable::stacks::printable,
-    unstable::{JobRecord, admin::Status},
+    agent::{Status, folder::record::JobRecord},
+    observer::stacks::printable,
 };
+use common::exit::Exit;
 use job::{
+    overview::{Condition, Overview},
     plan::Member,
-    unstable::record::{Condition, Overview, Score},
+    validations::Score,
 };
 
 use super::{
@@ -20,7 +22,7 @@ use super::{
     status_storage::StorageSummary,
     timeline,
 };
-use crate::{cli::StatusArgs, exit::Exit};
+use crate::cli::StatusArgs;
 
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -136,7 +138,7 @@ fn overview_of(status: &Status, agents: &[Status]) -> Overview {
         && let Some(worker) = workers.max_by_key(|worker| worker.step)
         && let Some(step) = worker.step
     {
-        overview.step = job::Step(step);
+        overview.step = job_types::Step(step);
         overview.loss = worker.loss.filter(|loss| loss.is_finite());
     }
     overview

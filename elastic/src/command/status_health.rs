@@ -1,12 +1,11 @@
 //! What `elastic status` says about redundancy, slow ranks and excluded nodes.
 
-use actors::unstable::admin::Status;
+use actors::agent::Status;
 use job::{
-    NodeId,
     failure::FailureKind,
-    peers::Tolerance,
-    unstable::{JobState, Standby},
+    state::{JobState, Standby},
 };
+use job_types::{NodeId, shard::Tolerance};
 use serde::Serialize;
 
 #[derive(Serialize)]

@@ -2,15 +2,13 @@
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
-use actors::unstable::{JobRecord, admin::Status};
+use actors::agent::{Status, folder::record::JobRecord};
 use job::{
-    JobId, NodeId,
-    state::{Phase, Standing},
-    unstable::{
-        Node, Timeline,
-        record::{Capacity, Condition, Overview, ResultDigests},
-    },
+    incident::Timeline,
+    overview::{Capacity, Condition, Overview, ResultDigests},
+    state::{Node, Phase, Standing},
 };
+use job_types::{JobId, NodeId};
 use serde::Serialize;
 
 use super::{overview, status_health::HealthSummary, status_storage::StorageSummary};
@@ -23,7 +21,7 @@ pub(super) struct StatusJson<'a> {
     step: u64,
     loss: Option<f32>,
     validation_loss: Option<f64>,
-    best_validation: Option<job::unstable::record::Score>,
+    best_validation: Option<job::validations::Score>,
     /// A part of the productive time.
     validation_seconds: f64,
     time_left_seconds: Option<f64>,
@@ -66,7 +64,7 @@ struct JobSummary<'a> {
     leader: Option<&'a NodeId>,
     latest_checkpoint: Option<u64>,
     upload: Option<UploadSummary>,
-    loss_explosion: Option<job::explosion::Rise>,
+    loss_explosion: Option<job_types::explosion::Rise>,
 }
 
 #[derive(Serialize)]
@@ -198,7 +196,7 @@ impl<'a> StatusJson<'a> {
 }
 
 impl MeshSummary {
-    fn new(mesh: job::mesh::Mesh) -> Self {
+    fn new(mesh: layouts::mesh::Mesh) -> Self {
         Self {
             world_size: mesh.ranks(),
             pp: mesh.stages,

@@ -1,6 +1,6 @@
 //! What `elastic status`, the dashboard and the metrics say about saving (STORE-1).
 
-use actors::unstable::admin::Status;
+use actors::agent::Status;
 use job::plan::Timestamp;
 use serde::Serialize;
 

@@ -7,16 +7,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actors::{
-    agent::Response,
-    unstable::{JobRecord, admin::Request},
-};
+use actors::agent::{Request, Response, folder::record::JobRecord};
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
-use job::{
-    Step,
-    unstable::record::{Condition, Overview},
-};
+use common::exit::Exit;
+use job::overview::{Condition, Overview};
+use job_types::Step;
 
 use super::{
     ExitError, counted,
@@ -25,7 +21,7 @@ use super::{
     join_line, overview, print_line,
     remote::RemoteArgs,
 };
-use crate::{cli::StopArgs, exit::Exit};
+use crate::cli::StopArgs;
 
 const POLL: Duration = Duration::from_millis(500);
 /// A job that still trains after this time has missed the stop, or a node has resumed it. Nodes find

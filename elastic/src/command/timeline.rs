@@ -2,11 +2,8 @@
 
 use std::{cmp::Reverse, fmt::Write as _, sync::Arc, time::Duration};
 
-use actors::unstable::{format_duration, stacks::printable};
-use job::{
-    incident::{Accounting, Incident},
-    unstable::record::Pause,
-};
+use actors::{agent::core::duration::format_duration, observer::stacks::printable};
+use job::incident::{Accounting, Incident, Pause};
 
 use super::overview;
 
@@ -114,7 +111,8 @@ const LEAST: u64 = 50_000;
 
 #[cfg(test)]
 mod tests {
-    use job::{Generation, Step, plan::Timestamp, report::ResumeTiming};
+    use job::{plan::Timestamp, report::ResumeTiming};
+    use job_types::{Generation, Step};
 
     use super::*;
 
@@ -136,7 +134,7 @@ mod tests {
     #[test]
     fn an_incident_is_told_by_phase() {
         let nodes = |names: &[&str]| {
-            names.iter().map(|name| job::NodeId::new(*name).expect("a good name")).collect()
+            names.iter().map(|name| job_types::NodeId::new(*name).expect("a good name")).collect()
         };
         let at = |millis: u64| Timestamp(1_797_488_130_000_000 + millis * 1000);
         let timing = ResumeTiming {

@@ -1,15 +1,13 @@
 //! `elastic token create|list|revoke`: who may join, from now on.
 
-use actors::{
-    agent::{Response, TokenLine, TokenRequest},
-    unstable::admin::Request,
-};
+use actors::agent::{Request, Response, TokenLine, TokenRequest};
+use common::exit::Exit;
 
 use super::{
     job::{ask_any, print_answer},
     print_line,
 };
-use crate::{cli::TokenCommand, exit::Exit};
+use crate::cli::TokenCommand;
 
 pub(super) fn run(command: &TokenCommand) -> Exit {
     let (target, request) = match command {

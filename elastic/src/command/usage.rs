@@ -4,10 +4,10 @@ use std::{fs, path::Path};
 
 use config::Config;
 use job::{
-    NodeId,
-    state::Standing,
-    unstable::{JobState, Standby, record::Condition},
+    overview::Condition,
+    state::{JobState, Standby, Standing},
 };
+use job_types::NodeId;
 
 use super::counted;
 
@@ -29,7 +29,7 @@ pub(super) fn rate_unit(config: &Config) -> &'static str {
 /// The steps that train on each rollout, or 0 if the job generates no samples.
 pub(super) fn rollout_steps(config: &Config) -> u32 {
     let json = serde_json::to_string(config).unwrap_or_default();
-    job::unstable::JobSettings::parse(&json).rollout_steps
+    job::settings::JobSettings::parse(&json).rollout_steps
 }
 
 /// The note for a machine with more GPUs than workers.

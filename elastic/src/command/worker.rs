@@ -7,9 +7,9 @@ use std::sync::OnceLock;
 pub use common::process::{WORKER, beside};
 
 use anyhow::{Result, anyhow};
+use common::exit::Exit;
 
 use super::fail;
-use crate::exit::Exit;
 
 /// Makes the built-in engine ready for the installed torch, which may need a compiler.
 /// Returns a note for the user, or why the engine cannot run.

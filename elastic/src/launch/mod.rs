@@ -11,7 +11,7 @@ mod standalone;
 pub(crate) mod supervisor;
 mod voices;
 
-pub(crate) use common::process::die_with_launcher;
+use common::process::die_with_launcher;
 pub(crate) use role::{Role, role};
 pub(crate) use standalone::Group;
 

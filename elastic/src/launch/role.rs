@@ -25,7 +25,7 @@ pub(crate) struct Inherited {
     pub(crate) has_generated_token: bool,
     /// The launcher's command, which resumes the job.
     pub(crate) resume_command: String,
-    /// The launcher's [`console::flags`](crate::console::flags), so that messages name keys alike.
+    /// The launcher's [`console::flags`](common::console::flags), so that messages name keys alike.
     pub(crate) flags: Vec<(String, String)>,
     /// The launcher's stderr, if the nodes run a script.
     pub(crate) stderr: Option<RawFd>,

@@ -14,9 +14,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actors::unstable::admin;
 use anyhow::{Context, Result};
-use common::{error::describe, print::fail, process::die_with_launcher};
+use common::{console, error::describe, exit::Exit, print::fail, process::die_with_launcher};
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     process::{Pid, PidfdFlags, pidfd_open},
@@ -28,7 +27,7 @@ use super::{
     supervisor,
     voices::Voices,
 };
-use crate::{cli::RunArgs, console, exit::Exit};
+use crate::cli::RunArgs;
 
 /// Between two looks, while all nodes run, for a signal that came before the wait that it
 /// should have ended; and for a node that is to start.
@@ -237,7 +236,7 @@ impl Launcher<'_> {
         let is_request = !(self.group.has_notice)();
         for node in self.nodes.iter().filter(|node| is_request && node.child.is_some()) {
             let folder = self.group.folder.join("nodes").join(&node.name);
-            if admin::request_blocking(&folder, &admin::Request::Stop).is_ok() {
+            if actors::agent::request_blocking(&folder, &actors::agent::Request::Stop).is_ok() {
                 return;
             }
         }
@@ -285,7 +284,7 @@ impl Node {
             return;
         }
         self.short_lives = if self.born.elapsed() < SHORT_LIFE { self.short_lives + 1 } else { 0 };
-        let pause = |n| job::unstable::backoff(Duration::from_millis(100), LONGEST_PAUSE, n);
+        let pause = |n| job_types::backoff(Duration::from_millis(100), LONGEST_PAUSE, n);
         let pause = self.short_lives.checked_sub(1).map_or(Duration::ZERO, pause);
         self.start_at = Instant::now() + pause;
         let how = match (status.signal(), status.code()) {

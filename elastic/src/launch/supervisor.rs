@@ -14,11 +14,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use common::{error::describe, print::fail};
+use common::{console, error::describe, exit::Exit, print::fail, process::die_with_launcher};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{LAUNCH_ID, die_with_launcher, interrupts, role};
-use crate::{cli::RunArgs, console, exit::Exit};
+use super::{LAUNCH_ID, interrupts, role};
+use crate::cli::RunArgs;
 
 /// `PID:FD` of the supervisor's pipe. The node opens it by name, so its workers do not inherit it.
 const PIPE: &str = "ELASTIC_SUPERVISOR_PIPE";
@@ -197,7 +197,7 @@ impl Restarts {
             self.short_runs = 0;
         }
         self.short_runs += 1;
-        Some(job::unstable::backoff(FIRST_PAUSE, LONGEST_PAUSE, self.short_runs - 1))
+        Some(job_types::backoff(FIRST_PAUSE, LONGEST_PAUSE, self.short_runs - 1))
     }
 }
 

@@ -32,7 +32,7 @@ impl Voices {
                 // An indented line continues a message, and a traceback repeats such lines.
                 shown = shown && line.starts_with(' ') || voices.is_news(&line, Instant::now());
                 if shown {
-                    crate::console::err(&line);
+                    common::console::err(&line);
                 }
             }
         })

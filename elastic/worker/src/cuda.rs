@@ -2,12 +2,10 @@
 
 use std::process::ExitCode;
 
-use config::Config;
-use config::machine;
-use config::schema;
-use engine::{Device, unstable::catch_out_of_memory};
-use job::unstable::gpus::{KernelCheck, Verdict};
-use transport::collective::{Gpu, Libraries, NCCL_ENVIRONMENT, unstable::nccl_defaults};
+use config::{Config, machine, schema};
+use engine::{Device, catch_out_of_memory};
+use job::gpu_reports::{KernelCheck, Verdict};
+use transport::collective::{Gpu, Libraries, NCCL_ENVIRONMENT, nccl_defaults};
 
 /// With fixed segments, long sequences fragment libtorch's cache until a job that fits fails.
 /// libtorch prefers `PYTORCH_CUDA_ALLOC_CONF`, so a user's setting wins under either name.
@@ -89,7 +87,7 @@ pub(crate) fn check_kernels(
 ) -> anyhow::Result<Option<KernelCheck>> {
     let Device::Gpu(index) = device else { return Ok(None) };
     let keys = &config.elastic;
-    let check = || engine::unstable::check_kernels(index, keys.fused_kernels, keys.check_kernels);
+    let check = || engine::check_kernels(index, keys.fused_kernels, keys.check_kernels);
     let problem = catch_out_of_memory(check).map_err(|error| match error {
         // Its prefix would blame libtorch.
         engine::model::Error::Torch(text) => anyhow::anyhow!(explain_first_use(text)),

@@ -7,7 +7,7 @@ use clap::Args;
 use common::error::describe;
 use config::Config;
 use engine::model::registry;
-use job::model::Footprint;
+use layouts::model::Footprint;
 
 use crate::settings::shape;
 

@@ -18,7 +18,7 @@ use config::{
 use dcp::{Checkpoint, convert::Source};
 use engine::{Engine, config::Parallelism};
 use hub::{merged::VOCABULARY, saved::Saved, tokenizer::Tokenizer, weights};
-use job::tokens::TOKENIZER_FILE;
+use job_types::tokens::TOKENIZER_FILE;
 
 use crate::settings::{engine_config, shape};
 
@@ -181,7 +181,7 @@ fn tokenizer(arguments: &Arguments, config: &Config) -> Result<Tokenizer> {
     let dataset = Path::new(&config.training.dataset_path);
     let known = match &arguments.tokenizer {
         Some(name) => Tokenizer::open(name).map(Some),
-        None if config::dataset::describe(dataset).is_ok() => Tokenizer::of_dataset(dataset),
+        None if hub::tokenizer::describe(dataset).is_ok() => Tokenizer::of_dataset(dataset),
         None => match config.tokenizer_folder() {
             Some(folder) => Tokenizer::open(&folder.join(TOKENIZER_FILE)).map(Some),
             None => Ok((shape(config)?.vocab_size == 256).then_some(Tokenizer::Byte)),

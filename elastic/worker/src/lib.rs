@@ -4,6 +4,8 @@
 //! A user's own model gets a worker of its own: a program that calls [`main`] with it, and
 //! is named by `elastic.worker_bin`. `examples/own-model` is one.
 
+#![warn(missing_docs)]
+
 mod bench;
 mod bit_flips;
 mod cuda;

@@ -5,13 +5,11 @@ use config::{
     Config, memory_parts,
     schema::{ComputePrecision, PeerCopies},
 };
-use engine::{
-    config::{Recompute, Sharding},
-    unstable::OutOfMemory,
-};
-use job::unstable::cost::Evaluation;
+use engine::config::{Recompute, Sharding};
+use layouts::cost::Evaluation;
+use shards::OutOfMemory;
 
-/// Keeps the panics that [`engine::unstable::catch_out_of_memory`] catches off the console.
+/// Keeps the panics that [`engine::catch_out_of_memory`] catches off the console.
 pub(crate) fn silence_panics() {
     let previous = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

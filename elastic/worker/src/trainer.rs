@@ -16,37 +16,41 @@ use actors::worker::{
 };
 use anyhow::{Context as _, Result, anyhow};
 use common::error::describe;
-use config::machine;
-use config::{Config, RankPlan, RemoteWeights, chat::Stop};
+use config::{Config, RankPlan, RemoteWeights, chat::Stop, machine};
 use dcp::staging::Buffers;
 use engine::{
-    Device, Engine,
-    unstable::{
-        PartialHash, Request, TASK, all_gather, all_reduce_in_one_hop, catch_out_of_memory,
-        final_digests, flip_gradient_bits, gpu_without_cache, keep_weights_gathered, last_loss,
-        policy::{self, Context},
-        recompute_activations, wide_attention_falls_back,
-    },
+    Device, Engine, all_reduce_in_one_hop, catch_out_of_memory, final_digests, flip_gradient_bits,
+    gpu_without_cache, keep_weights_gathered, last_loss, recompute_activations,
+    wide_attention_falls_back,
 };
 use hub::tokenizer::Tokenizer;
 use job::{
+    failure::FailureKind,
+    gpu_reports::KernelCheck,
+    measurements::Profile,
+    report::{Digests, Usage},
+};
+use job_types::{
     NodeId, Step, Token,
     explosion::Rise,
-    failure::FailureKind,
+    finish::FinalReport,
     health::Health,
+    shard::{Shard, Source},
+    shares::Shares,
+};
+use layouts::{
+    cost::{Costs, Evaluation, Retreat},
     mesh::{Mesh, Parallel},
     peers::Policy,
     pipeline::Action,
-    plan::{Shard, Source},
     recompute::Recompute,
-    report::{Digests, FinalReport, Usage},
-    shares::Shares,
-    unstable::{
-        cost::{Costs, Evaluation, Profile, Retreat},
-        gpus::KernelCheck,
-    },
 };
 use memmap2::MmapMut;
+use shards::{
+    final_digests::{PartialHash, Request, TASK},
+    policy::Context,
+    transfer::all_gather,
+};
 use transport::collective::{self, Communicator, Gpu, HostMesh, Topology};
 
 use self::failure::Cause;
@@ -248,7 +252,7 @@ impl EngineTrainer {
                 if self.failed_starts >= START_ATTEMPTS && (is_alone || self.position().is_none()) {
                     return Err(TrainerError::Fatal(format!(
                         "NCCL failed to start {START_ATTEMPTS} times in a row: {error}; {}",
-                        collective::unstable::nccl_start_advice(is_alone)
+                        transport::collective::nccl_start_advice(is_alone)
                     )));
                 }
             }
@@ -453,7 +457,7 @@ impl Trainer for EngineTrainer {
         let (flips, cx) = (self.bit_flips.poll(), &mut Context { comm: mesh, abort, deadline });
         flip_gradient_bits(self.engine()?, flips);
         let limit = self.config.training.max_non_finite_steps;
-        self.call(|engine| policy::before_step(engine, limit, cx))?
+        self.call(|engine| shards::policy::before_step(engine, limit, cx))?
             .map_err(|diverged| self.diverged(diverged))
     }
 
@@ -642,7 +646,8 @@ impl Trainer for EngineTrainer {
             |of: &mut Engine, cx: &mut Context| final_digests(of, &request, &mut partial, cx);
         let loss = last_loss(self.engine()?).unwrap_or(f32::NAN);
         let cx = &mut Context { comm: mesh, abort, deadline };
-        let finished = self.call(|engine| policy::finish(engine, loss, validate, digests, cx));
+        let finished =
+            self.call(|engine| shards::policy::finish(engine, loss, validate, digests, cx));
         self.final_validation = validated;
         self.partial_hash = partial;
         let (mut report, checksums) = finished?.map_err(|diverged| self.diverged(diverged))?;

@@ -7,15 +7,18 @@ use std::{
 };
 
 use actors::{
-    agent::core::{Identity, RaftCall, RaftFuture, RaftResult},
+    agent::core::{
+        AgentCore, Identity, RaftCall, RaftFuture, RaftResult,
+        io::{Effect, Input, Setup},
+    },
+    clock::thread_cpu_time,
     control_group::{
         Applied, AppliedReceiver, Error, Founding, Handle, Options, Outbound, Status, Stepped,
         VirtualDisk,
     },
-    unstable::agent::{AgentCore, Effect, Input, Setup},
-    unstable::thread_cpu_time,
 };
-use job::{Step, leader::Moment, timeouts::Timeouts};
+use job::{leader::Moment, timeouts::Timeouts};
+use job_types::Step;
 use tokio::sync::watch;
 
 use crate::replica::{Facts, Replica};

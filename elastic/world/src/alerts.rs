@@ -8,21 +8,18 @@ use crate::world::World;
 impl World {
     /// From now on, records alerts and delivers the nodes' messages about them. Those messages draw
     /// random numbers, so the same seed then gives a different run.
-    #[doc(hidden)]
     pub fn enable_alerts(&mut self) {
         self.alerts = true;
     }
 
     /// The job's timeouts.
     #[must_use]
-    #[doc(hidden)]
     pub fn timeouts(&self) -> Timeouts {
         self.timeouts
     }
 
     /// An ID of a node's agent process that is stable across eras. `None` once it begins to exit.
     #[must_use]
-    #[doc(hidden)]
     pub fn agent_process(&self, node: usize) -> Option<u64> {
         let node = &self.nodes[node];
         // A process gets a new boot ID in each era, and has no agent between two eras.
@@ -36,14 +33,12 @@ impl World {
 
     /// Whether a node's agent is paused.
     #[must_use]
-    #[doc(hidden)]
     pub fn is_paused(&self, node: usize) -> bool {
         self.nodes[node].stopped(self.now).is_some()
     }
 
     /// Whether two agents run in one era, and messages pass both ways.
     #[must_use]
-    #[doc(hidden)]
     pub fn are_connected(&self, a: usize, b: usize) -> bool {
         let era = |node: usize| self.nodes[node].agent.as_ref().map(|it| it.core.job().era);
         let reaches = |from, to| self.runs(from) && (a == b || self.links.pass(from, to, self.now));

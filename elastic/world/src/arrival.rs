@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use actors::agent::{ledger, storage::SharedFolder};
-use job::{Era, reforming::Pulse, unstable::era::Claim};
+use actors::agent::{folder::storage::SharedFolder, ledger};
+use job::{era::Claim, reforming::Pulse};
+use job_types::Era;
 
 use crate::{queue::Micros, world::World};
 

@@ -4,19 +4,23 @@
 use std::{sync::Arc, time::Duration};
 
 use actors::{
-    agent::{core::Identity, storage::SharedFolder},
-    control_group::Outbound,
-    unstable::{
+    agent::{
         Notice,
-        agent::{self, Effect, Input, StorageTask},
+        core::{
+            Identity,
+            io::{Effect, Input},
+        },
+        folder::storage::{SharedFolder, Task as StorageTask},
     },
+    control_group::Outbound,
 };
 use job::{
-    StoreId, WorkerId,
     activity::Phase,
     plan::WorkerRef,
-    unstable::{AgentMessage, JobState, ToWorker},
+    state::JobState,
+    vocabulary::{AgentMessage, ToWorker},
 };
+use job_types::{StoreId, WorkerId};
 use parking_lot::Mutex;
 
 use crate::{
@@ -91,7 +95,7 @@ impl World {
             }
             Effect::LookUpFate => {
                 self.query((node, boot), move || {
-                    Input::Fate(agent::look_up_fate(&*mount, &job, boot))
+                    Input::Fate(actors::agent::folder::job_status::look_up(&*mount, &job, boot))
                 });
             }
             Effect::Probe { checks_owner } => {
@@ -99,7 +103,11 @@ impl World {
                     return;
                 }
                 self.query((node, boot), move || {
-                    Input::Probed(agent::probe(mount.folder(), &job, checks_owner))
+                    Input::Probed(actors::agent::folder::probe::probe(
+                        mount.folder(),
+                        &job,
+                        checks_owner,
+                    ))
                 });
             }
             Effect::AnnounceSurvivors => {
@@ -132,7 +140,7 @@ impl World {
                     .and_then(|ended| ended.state.as_ref())
                 {
                     self.memory.set_full(self.now < self.full_until);
-                    agent::record_end(&*mount, state, boot);
+                    actors::agent::folder::restart::record_end(&*mount, state, boot);
                     self.memory.set_full(false);
                 }
                 self.ended(node, ended.map(|ended| ended.outcome));
@@ -230,7 +238,7 @@ impl World {
     }
 
     /// The running node of a Raft member, in an era.
-    fn member(&self, era: job::Era, raft_id: u64) -> Option<usize> {
+    fn member(&self, era: job_types::Era, raft_id: u64) -> Option<usize> {
         self.nodes.iter().position(|node| {
             node.agent.as_ref().is_some_and(|agent| {
                 agent.core.me().store.raft_id() == raft_id && agent.core.job().era == era

@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use actors::{
-    agent::Outcome,
-    unstable::{
-        Ended,
-        agent::{AgentCore, Input},
-        command::{Backlog, Exit, Position, Task, TaskResult},
+use actors::agent::{
+    Ended, Outcome,
+    core::{
+        AgentCore,
+        backlog::{Backlog, Exit, Task, TaskResult},
+        io::Input,
     },
+    folder::command_position::Position,
 };
 
 use crate::{
@@ -57,14 +58,12 @@ struct Runner {
 /// Runs and disturbs `checkpoint.command`.
 impl World {
     /// Gives every node a `checkpoint.command`. Call it before the first [`World::step`].
-    #[doc(hidden)]
     pub fn enable_commands(&mut self, longest: Micros, failure_percent: u64) {
         self.commands.behavior = Some((longest, failure_percent));
         self.later(POLL, Event::PollCommands);
     }
 
     /// Sends SIGTERM to a node's command, if one runs. With a handler, it exits with its own code.
-    #[doc(hidden)]
     pub fn terminate_command(&mut self, node: usize, has_handler: bool) -> bool {
         let runner = self.commands.runners.get_mut(&node);
         let Some(Runner { task: Some((Task::Run(_), ends)), signalled, .. }) = runner else {
@@ -77,7 +76,6 @@ impl World {
 
     /// Whether a leader, or a node whose agent has ended, may still run commands.
     #[must_use]
-    #[doc(hidden)]
     pub fn awaits_commands(&self) -> bool {
         self.commands.runners.keys().any(|node| {
             let agent = self.nodes[*node].agent.as_ref();
@@ -87,7 +85,6 @@ impl World {
 
     /// Whether the folder holds a published checkpoint.
     #[must_use]
-    #[doc(hidden)]
     pub fn has_checkpoint(&self, step: u64) -> bool {
         self.memory.open().dir().exists(&format!("step-{step}")).unwrap_or(false)
     }

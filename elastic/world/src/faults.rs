@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use actors::{agent::Wish, unstable::agent::Input};
-use job::{Incarnation, NodeId, StoreId};
+use actors::agent::{Wish, core::io::Input};
+use job_types::{Incarnation, NodeId, StoreId};
 
 use crate::{
     links::{Cut, Nodes},
@@ -280,14 +280,12 @@ impl World {
 /// Changes of the configuration between starts.
 impl World {
     /// Changes a key that defines the trajectory, for the machines that are added from now on.
-    #[doc(hidden)]
     pub fn revise(&mut self) {
         self.revision += 1;
     }
 
     /// Whether a node's command line lacks such a change.
     #[must_use]
-    #[doc(hidden)]
     pub fn is_outdated(&self, node: usize) -> bool {
         self.nodes[node].revision != self.revision
     }

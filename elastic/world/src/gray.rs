@@ -1,6 +1,6 @@
 //! Simulates gray faults: processes, links and disks that are slow or silent, but not dead.
 
-use actors::unstable::agent::Input;
+use actors::agent::core::io::Input;
 
 use crate::{
     links::{IDLE, Loss, Nodes},
@@ -23,27 +23,23 @@ pub enum Process {
 /// Gray faults, and the workers that they can hit.
 impl World {
     /// Sets the workers per node. Call it before the first [`World::step`].
-    #[doc(hidden)]
     pub fn set_slots(&mut self, slots: u32) {
         self.slots = slots;
     }
 
     /// Makes new workers report this model and hardware, for the leader's cost model.
-    #[doc(hidden)]
     pub fn set_hardware(&mut self, hardware: std::sync::Arc<crate::hardware::Hardware>) {
         (self.slots, self.hardware) = (hardware.costs.machine.ranks, Some(hardware));
     }
 
     /// From now on, a control connection closes when it has been idle, as QUIC's does, and is
     /// opened again once packets pass.
-    #[doc(hidden)]
     pub fn enable_idle_timeouts(&mut self) {
         self.later(KEEP_ALIVE, Event::KeepAlive);
     }
 
     /// The live workers of a node.
     #[must_use]
-    #[doc(hidden)]
     pub fn workers_on(&self, node: usize) -> Vec<usize> {
         let is_there = |w: &usize| self.workers[*w].node == node && self.workers[*w].alive;
         (0..self.workers.len()).filter(is_there).collect()
@@ -51,43 +47,36 @@ impl World {
 
     /// Every worker that was ever started. A dead one keeps its last state.
     #[must_use]
-    #[doc(hidden)]
     pub fn workers(&self) -> &[crate::Worker] {
         &self.workers
     }
 
     /// SIGSTOP now and SIGCONT at `until`. Its inputs wait in order, and its clock runs on.
-    #[doc(hidden)]
     pub fn pause(&mut self, process: Process, until: Micros) {
         self.deschedule(process, until, None);
     }
 
     /// The process runs only for milliseconds at a time, with gaps of up to `longest_gap`.
-    #[doc(hidden)]
     pub fn starve(&mut self, process: Process, until: Micros, longest_gap: Micros) {
         self.deschedule(process, until, Some(longest_gap));
     }
 
     /// Packets from some nodes to others are lost at random, and retransmitted.
-    #[doc(hidden)]
     pub fn lose_packets(&mut self, (from, to): (Nodes, Nodes), percent: u64, until: Micros) {
         self.links.lose(Loss { from, to, percent, until });
     }
 
     /// Writes to a node's Raft store block.
-    #[doc(hidden)]
     pub fn hang_disk(&mut self, node: usize, until: Micros) {
         self.nodes[node].disk_hangs_until = until;
     }
 
     /// A node's requests to the checkpoint folder block.
-    #[doc(hidden)]
     pub fn hang_folder(&mut self, node: usize, until: Micros) {
         self.nodes[node].folder_hangs_until = until;
     }
 
     /// Only its reads of shards block.
-    #[doc(hidden)]
     pub fn hang_reads(&mut self, node: usize, until: Micros) {
         self.nodes[node].reads_hang_until = until;
     }

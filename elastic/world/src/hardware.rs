@@ -3,14 +3,11 @@
 use std::collections::BTreeMap;
 
 use job::{
-    NodeId,
-    activity::Phase,
-    plan::{Shard, WorkerRef},
-    unstable::{
-        FromWorker, JobState,
-        cost::{Conditions, Costs, Node, Profile, Speeds},
-    },
+    activity::Phase, measurements::Profile, plan::WorkerRef, state::JobState,
+    vocabulary::FromWorker,
 };
+use job_types::{NodeId, shard::Shard};
+use layouts::cost::{Conditions, Costs, Node, Speeds};
 
 use crate::{Micros, World};
 
@@ -19,7 +16,6 @@ const STORAGE_RATE: f64 = 2e9;
 
 /// A model on a cluster of equal nodes.
 #[derive(Debug)]
-#[allow(missing_docs, reason = "only reachable through `unstable`")]
 pub struct Hardware {
     pub costs: Costs,
     pub speeds: Speeds,

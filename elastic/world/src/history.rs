@@ -1,7 +1,7 @@
 //! What a training state went through: which generation applied each step. Two
 //! states are equal when their histories are, as weights are with real tensors.
 
-use job::{Era, Generation};
+use job_types::{Era, Generation};
 
 /// Steps of one generation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -37,28 +37,16 @@ mod worker;
 mod worker_errors;
 mod world;
 
+pub use commands::CommandEvent;
+pub use gray::Process;
+pub use hardware::Hardware;
 pub use history::History;
 pub use links::{Cut, Nodes, nodes};
 pub use queue::Micros;
 pub use random::Random;
-pub use worker::{Place, Worker};
+pub use spot::Inheritance;
+pub use views::{Access, Latency};
+pub use volume::Volume;
+pub use worker::{MemoryFault, Place, Worker, WriteState};
+pub use worker_errors::{ErrorScope, WorkerError};
 pub use world::{Costs, Seen, Settings, World};
-
-/// Not a stable interface: see `job::unstable`.
-#[doc(hidden)]
-pub mod unstable {
-    pub use actors::unstable::{
-        command::Position,
-        stall::{Alert, Change},
-    };
-
-    pub use crate::replay::unstable::{Pause, replay_goodput, run_replay};
-    pub use crate::scale::cluster::{gpus_per_node, measure_with_search};
-    pub use crate::views::{Access, Latency};
-    pub use crate::volume::Volume;
-    pub use crate::worker::{MemoryFault, WriteState};
-    pub use crate::worker_errors::{ErrorScope, WorkerError};
-    pub use crate::{
-        commands::CommandEvent, gray::Process, hardware::Hardware, spot::Inheritance, world::Seen,
-    };
-}

@@ -3,19 +3,19 @@
 use std::{sync::Arc, time::Duration};
 
 use actors::{
-    agent::{Outcome, checkpoints, core::Identity, ledger},
+    agent::{
+        Outcome, checkpoints,
+        core::{AgentCore, Identity, io::Input},
+        ledger,
+    },
     control_group::{Founding, VirtualDisk},
-    unstable::agent::{AgentCore, Input},
 };
 use dcp::folder::Genesis;
 use job::{
-    Era, JobId, NodeId, Step, StoreId,
-    plan::Timestamp,
-    reforming::Begun,
-    replicated::StateMachine,
-    spec::JobSpec,
-    unstable::{JobState, ToWorker},
+    plan::Timestamp, reforming::Begun, replicated::StateMachine, spec::JobSpec, state::JobState,
+    vocabulary::ToWorker,
 };
+use job_types::{Era, JobId, NodeId, Step, StoreId};
 
 use crate::{
     agent::Agent,
@@ -358,7 +358,8 @@ impl World {
         let folder = self.memory.open();
         let era = Era(folder.next_era().ok()?);
         let contest =
-            actors::unstable::agent::restart_as(&folder, era, &founder(node), &self.spec()).ok()?;
+            actors::agent::folder::new_era::restart_as(&folder, era, &founder(node), &self.spec())
+                .ok()?;
         let ledger::Contest::Won { checkpoints } = contest else { return None };
         let at = Timestamp(self.nodes[node].clock.wall(self.now));
         let recorded = checkpoints::recorded(checkpoints);

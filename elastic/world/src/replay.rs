@@ -4,17 +4,11 @@
 //! skipped: all agents pause together, which they tolerate (LS-2), while the devices work on. So
 //! every clock that the shipped code reads shows the true time.
 
-pub(crate) mod unstable;
-
 use std::{collections::BTreeMap, sync::Arc};
 
-use job::{
-    NodeId,
-    activity::Phase,
-    state,
-    timeouts::Timeouts,
-    unstable::{Event as Fact, cost::goodput},
-};
+use job::{activity::Phase, state, timeouts::Timeouts, vocabulary::Event as Fact};
+use job_types::NodeId;
+use layouts::cost::goodput;
 
 use crate::{
     Micros, Nodes, Settings, World,
@@ -23,7 +17,6 @@ use crate::{
     worker::Happening,
     world::{Event, Seen},
 };
-use unstable::Pause;
 
 /// The most nodes at once.
 pub const MAX_NODES: usize = Nodes::BITS as usize;
@@ -72,7 +65,6 @@ pub struct Replay {
 
 /// Further settings of a [`Replay`].
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct Options {
     /// Time to create the communicators of a new mesh.
     pub connect: Micros,
@@ -81,7 +73,6 @@ pub struct Options {
     /// `elastic.background_connect`. It hides 35% of `connect` at best.
     pub background_connect: bool,
     /// `elastic.max_peer_copies`, unless it has its default.
-    #[doc(hidden)]
     pub max_peer_copies: Option<u32>,
 }
 
@@ -114,6 +105,17 @@ struct Player<'a> {
     held: Held,
 }
 
+/// SIGSTOP to a rank that the seed chooses, and later SIGCONT.
+#[derive(Clone, Copy, Debug)]
+pub struct Pause {
+    /// When it begins.
+    pub at: Micros,
+    /// How long it lasts.
+    pub length: Micros,
+    /// Whether its agent and the other workers of its node pause too.
+    pub whole_node: bool,
+}
+
 impl Replay {
     /// Runs the job to the end of the trace. Fails if the job fails.
     pub fn run(&self) -> Result<Replayed, String> {
@@ -123,6 +125,17 @@ impl Replay {
     /// [`Self::run`] with further settings. Fails if the job fails.
     pub fn run_with(&self, options: Options) -> Result<Replayed, String> {
         self.play(None, options, &[], /* skips_idle */ true)
+    }
+
+    /// Like [`Self::run_with`], but also injects `pauses`, which must be sorted by time. If given,
+    /// `hardware` determines the durations of steps, saves and transfers.
+    pub fn run_on(
+        &self,
+        hardware: Option<Arc<Hardware>>,
+        options: Options,
+        pauses: &[Pause],
+    ) -> Result<Replayed, String> {
+        self.play(hardware, options, pauses, /* skips_idle */ true)
     }
 
     fn play(
@@ -147,7 +160,9 @@ impl Replay {
     }
 
     /// The goodput of completing `steps`, where a step takes `seconds` on `max_nodes`.
-    fn goodput(&self, steps: u64, seconds: f64) -> f64 {
+    /// The goodput of completing `steps` in the trace, where a step takes `seconds` on `max_nodes`.
+    #[must_use]
+    pub fn goodput(&self, steps: u64, seconds: f64) -> f64 {
         let mut available = self.settings.nodes as f64 * self.length as f64;
         for &(at, _, change) in &self.changes {
             let rest = self.length.saturating_sub(at) as f64;
@@ -395,7 +410,7 @@ impl<'a> Player<'a> {
 mod tests {
     use std::time::Duration;
 
-    use job::spec::Sharding;
+    use layouts::Sharding;
 
     use super::*;
 
@@ -412,7 +427,7 @@ mod tests {
             save_every: 5,
             keep_latest_k: 2,
             sharding: Sharding::Zero3,
-            parallel: job::mesh::Parallel::default(),
+            parallel: layouts::mesh::Parallel::default(),
             step_micros: 20 * S,
         };
         Replay {
@@ -476,7 +491,7 @@ mod tests {
             whole_node: number.is_multiple_of(2),
         };
         let pauses = Vec::from_iter((1..=10).map(pause));
-        let paused = unstable::run_replay(&replay, None, Options::default(), &pauses).unwrap();
+        let paused = replay.run_on(None, Options::default(), &pauses).unwrap();
         assert_eq!(paused.recoveries, BTreeMap::new());
         assert_eq!(paused.steps + 1, replay.run().unwrap().steps);
     }

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use job::{
     replicated::StateMachine,
+    state::JobState,
     stored::Entry,
-    unstable::{Event, JobState, ReplicatedJob},
+    vocabulary::{Event, ReplicatedJob},
 };
 
 /// [`JobState`], which tells each fact together with the state that it led to.

@@ -7,26 +7,31 @@
 //! copies of the log are those of a voter that follows: its traffic counts for each,
 //! and the leader sends one copy after the other over a link of [`LINK`].
 
-pub(crate) mod cluster;
+pub mod cluster;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use actors::{
-    agent::core::Identity,
+    agent::core::{
+        Identity,
+        io::{Effect, Input, WorkerEvent},
+    },
     control_group::{Founding, VirtualDisk},
-    unstable::agent::{Effect, Input, WorkerEvent},
 };
 use job::{
-    Era, Generation, Incarnation, JobId, NodeId, Step, StoreId, WorkerId, codec,
     leader::Moment,
     plan::{Member, Plan, Restore, Seal, Timestamp, WorkerRef},
     replicated::StateMachine,
     report::{Digests, ResumeTiming},
-    shares::Shares,
-    spec::{JobSpec, Sharding},
+    spec::JobSpec,
+    state::JobState,
     timeouts::Timeouts,
-    unstable::{AgentMessage, Command, Event, FromWorker, Heartbeat, JobState, ToWorker},
+    vocabulary::{AgentMessage, Command, Event, FromWorker, Heartbeat, ToWorker},
 };
+use job_types::{
+    Era, Generation, Incarnation, JobId, NodeId, Step, StoreId, WorkerId, codec, shares::Shares,
+};
+use layouts::Sharding;
 
 use self::cluster::Cluster;
 use crate::{
@@ -480,7 +485,7 @@ fn identity(node: usize, slots: u32, random: &mut Random) -> Identity {
 }
 
 /// A job of which every node trains.
-fn training(members: &[Identity], mesh: job::mesh::Mesh) -> JobState {
+fn training(members: &[Identity], mesh: layouts::mesh::Mesh) -> JobState {
     let nodes = members.len() as u32;
     let spec = JobSpec {
         job: JobId(uuid::Uuid::nil()),
@@ -491,7 +496,7 @@ fn training(members: &[Identity], mesh: job::mesh::Mesh) -> JobState {
         micro_batches: Some(cluster::TURNS * mesh.ranks()),
         total_steps: Step(1_000_000),
         sharding: Sharding::Zero3,
-        parallel: job::mesh::Parallel::default(),
+        parallel: layouts::mesh::Parallel::default(),
         max_failures: 10,
         max_preemptions: 10,
         exact: true,
@@ -509,7 +514,7 @@ fn training(members: &[Identity], mesh: job::mesh::Mesh) -> JobState {
         reason: "founded".into(),
         brief: "founded".into(),
         failure: false,
-        ..job::unstable::era::empty_plan(Era(0), at)
+        ..job::era::empty_plan(Era(0), at)
     };
     for (number, member) in (1..).zip(members) {
         let Identity { node, store, boot, address, slots, .. } = member.clone();

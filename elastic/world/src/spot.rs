@@ -1,6 +1,9 @@
 //! Simulates a spot fleet: machines that vanish silently, replacements, and operators' commands.
 
-use actors::unstable::agent::{AgentCore, Input, Request};
+use actors::agent::core::{
+    AgentCore,
+    io::{Input, Request},
+};
 
 use crate::{queue::Micros, volume::Volume, world::World};
 
@@ -21,19 +24,16 @@ pub struct Inheritance {
 /// Zones, machines that vanish, and operators' commands.
 impl World {
     /// Assigns nodes to failure domains round-robin. Call it before the first [`World::step`].
-    #[doc(hidden)]
     pub fn set_zones(&mut self, zones: usize) {
         self.zones = zones;
     }
 
     /// Makes the leader keep the job's record in the checkpoint folder, for a restart.
-    #[doc(hidden)]
     pub fn keep_record(&mut self) {
         self.keeps_record = true;
     }
 
     /// Sets the size of the training state. This implies [`Self::keep_record`].
-    #[doc(hidden)]
     pub fn set_volume(&mut self, volume: Volume) {
         self.keep_record();
         self.volume = Some(volume);
@@ -43,13 +43,11 @@ impl World {
 
     /// A node's `--failure-domain`.
     #[must_use]
-    #[doc(hidden)]
     pub fn zone(&self, node: usize) -> Option<String> {
         node.checked_rem(self.zones).map(|zone| format!("zone-{zone}"))
     }
 
     /// A machine loses its power. No peer gets a reset, on any connection.
-    #[doc(hidden)]
     pub fn vanish(&mut self, node: usize) {
         for worker in self.workers_on(node) {
             (self.workers[worker].faulty, self.workers[worker].at) = (true, None);
@@ -63,7 +61,6 @@ impl World {
     }
 
     /// Starts a new machine in place of one that has vanished, with the same command.
-    #[doc(hidden)]
     pub fn replace(&mut self, old: usize, takes: Inheritance) {
         let new = self.nodes.len();
         self.add_node();
@@ -81,7 +78,6 @@ impl World {
     }
 
     /// `elastic drain`, answered by the agent of `via`.
-    #[doc(hidden)]
     pub fn request_drain(&mut self, via: usize, node: usize) {
         let name = self.name(node).clone();
         let known = self.nodes[via].agent.as_ref().and_then(|of| of.core.job().nodes.get(&name));
@@ -91,14 +87,12 @@ impl World {
     }
 
     /// `elastic evict`, answered by the agent of `via`.
-    #[doc(hidden)]
     pub fn declare_dead(&mut self, via: usize, node: usize) {
         self.send_input(via, Input::DeclareDead(vec![self.name(node).clone()]));
     }
 
     /// The agent of a node, for what `elastic status` would show.
     #[must_use]
-    #[doc(hidden)]
     pub fn agent(&self, node: usize) -> Option<&AgentCore> {
         let node = &self.nodes[node];
         let previous = node.between_eras.as_ref().map(|(core, _)| &**core);

@@ -12,12 +12,13 @@ use std::{
     },
 };
 
-use actors::agent::storage::SharedFolder;
+use actors::agent::folder::storage::SharedFolder;
 use dcp::{
     Checkpoint, Dir, Folder,
     storage::{Object, Storage, Upload},
 };
-use job::{NodeId, reforming::Pulse};
+use job::reforming::Pulse;
+use job_types::NodeId;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::{

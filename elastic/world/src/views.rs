@@ -57,14 +57,12 @@ impl View {
 /// The checkpoint folder as each node finds it.
 impl World {
     /// Keeps the checkpoints in a bucket. Call it before the first [`World::step`].
-    #[doc(hidden)]
     pub fn use_bucket(&mut self) {
         self.memory.make_bucket();
         self.create_job();
     }
 
     /// Changes what a node finds under `checkpoint.folder`.
-    #[doc(hidden)]
     pub fn set_access(&mut self, node: usize, access: Access) {
         let view = self.nodes[node].storage.view();
         *view.access.lock() = access;
@@ -72,20 +70,17 @@ impl World {
 
     /// See [`Self::set_access`].
     #[must_use]
-    #[doc(hidden)]
     pub fn access(&self, node: usize) -> Access {
         self.nodes[node].storage.view().access()
     }
 
     /// Whether a node can write to the job's folder now.
     #[must_use]
-    #[doc(hidden)]
     pub fn can_write(&self, node: usize) -> bool {
         self.access(node) == Access::Works && self.now >= self.full_until
     }
 
     /// Sets the latency of one node's requests, or with `None`, the default for all nodes.
-    #[doc(hidden)]
     pub fn set_latency(&mut self, node: Option<usize>, latency: Latency) {
         match node {
             Some(node) => self.nodes[node].latency = Some(latency),

@@ -1,6 +1,6 @@
 //! The size of a simulated training state, expressed as transfer time, save time and memory.
 
-use job::plan::Shard;
+use job_types::shard::Shard;
 
 use crate::queue::Micros;
 

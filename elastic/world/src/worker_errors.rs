@@ -1,6 +1,6 @@
 //! Injects fatal errors into simulated workers: on one node, on one sample's rank, or everywhere.
 
-use job::Step;
+use job_types::Step;
 
 use crate::{worker::MemoryFault, world::World};
 
@@ -37,19 +37,16 @@ impl WorkerError {
 /// Makes workers report a fatal error.
 impl World {
     /// From now on, workers have this error.
-    #[doc(hidden)]
     pub fn set_worker_error(&mut self, error: WorkerError) {
         self.worker_error = Some(error);
     }
 
     /// Ends the error that was set.
-    #[doc(hidden)]
     pub fn clear_worker_error(&mut self) {
         self.worker_error = None;
     }
 
     /// Makes a node's current worker run out of memory.
-    #[doc(hidden)]
     pub fn set_memory_fault(&mut self, node: usize, fault: MemoryFault) {
         if let Some(worker) = self.worker_on(node) {
             self.workers[worker].device.memory_fault = Some(fault);

@@ -7,22 +7,22 @@ use std::{
     time::Duration,
 };
 
-use actors::{
-    agent::Outcome,
-    unstable::agent::{Input, WorkerEvent},
+use actors::agent::{
+    Outcome,
+    core::io::{Input, WorkerEvent},
 };
 use dcp::folder::Record;
 use job::{
-    Era, Generation, Step, StoreId, activity,
+    activity,
     failure::FailureKind,
     leader::Moment,
-    mesh::Parallel,
     plan::{Timestamp, WorkerRef},
-    spec::Sharding,
-    state::Phase,
+    state::{JobState, Phase},
     timeouts::Timeouts,
-    unstable::{AgentMessage, Event as Fact, FromWorker, JobState},
+    vocabulary::{AgentMessage, Event as Fact, FromWorker},
 };
+use job_types::{Era, Generation, Step, StoreId};
+use layouts::{Sharding, mesh::Parallel};
 
 use crate::{
     agent::{Agent, Do},
@@ -67,7 +67,6 @@ pub struct Settings {
 
 /// Something that a test may want to know.
 #[derive(Clone, Debug)]
-#[allow(missing_docs, reason = "only reachable through `unstable`")]
 pub enum Seen {
     /// An event, and the state after the log entry that it came with.
     Fact {
@@ -107,7 +106,7 @@ pub enum Seen {
     /// What a node's `checkpoint.command` does, after `World::enable_commands`.
     Command(usize, crate::commands::CommandEvent),
     /// A node sends an alert, after `World::enable_alerts`.
-    Alert(usize, actors::unstable::stall::Alert),
+    Alert(usize, actors::agent::core::stall::Alert),
     /// The leader sends an alert of this kind, which is not about a stall.
     Announced {
         event: &'static str,
@@ -123,7 +122,6 @@ pub enum Seen {
 
 /// See [`World::costs`].
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct Costs {
     /// Shard files that its workers wrote.
     pub shards_written: u64,
@@ -171,9 +169,9 @@ pub struct World {
     pub(crate) timeouts: Timeouts,
     /// The longest length of each phase that does not have its default.
     pub(crate) phases: BTreeMap<activity::Phase, Micros>,
-    pub(crate) divergence: Option<job::divergence::Divergence>,
+    pub(crate) divergence: Option<job_types::divergence::Divergence>,
     /// The arguments of [`Self::fail_from`].
-    pub(crate) fatal: Option<(job::Step, FailureKind, String)>,
+    pub(crate) fatal: Option<(job_types::Step, FailureKind, String)>,
     pub(crate) worker_error: Option<crate::worker_errors::WorkerError>,
     /// The argument of [`Self::stop_early_at`].
     pub(crate) early_stop: Option<Step>,
@@ -266,7 +264,7 @@ impl World {
             worker_error: None,
             early_stop: None,
             peer_copies: !seed.is_multiple_of(5),
-            max_peer_copies: job::peers::DEFAULT_COPIES,
+            max_peer_copies: layouts::peers::DEFAULT_COPIES,
             peer_capacity: u32::MAX,
             foreground_percent: 30,
             connects_in_background: !seed.is_multiple_of(11),
@@ -357,14 +355,14 @@ impl World {
     }
 
     /// Makes these steps non-finite. The trainer gives up after the last of them.
-    pub fn diverge(&mut self, divergence: job::divergence::Divergence) {
+    pub fn diverge(&mut self, divergence: job_types::divergence::Divergence) {
         self.divergence = Some(divergence);
         let kind = FailureKind::Diverged(divergence);
         self.fail_from(divergence.last, kind, &divergence.to_string());
     }
 
     /// Makes every trainer that has applied `step` return a fatal error.
-    pub fn fail_from(&mut self, step: job::Step, kind: FailureKind, why: &str) {
+    pub fn fail_from(&mut self, step: job_types::Step, kind: FailureKind, why: &str) {
         self.fatal = Some((step, kind, why.into()));
     }
 
@@ -587,7 +585,7 @@ impl World {
     }
 
     /// Workers from an earlier era get their agent's new incarnation.
-    fn rename_workers(&mut self, era: Era, admitted: &job::unstable::Node) {
+    fn rename_workers(&mut self, era: Era, admitted: &job::state::Node) {
         for (number, worker) in self.workers.iter_mut().enumerate() {
             if worker.boot == admitted.boot {
                 worker.id.incarnation = admitted.incarnation;
@@ -613,7 +611,6 @@ impl World {
 impl World {
     /// The newest committed state of the newest era.
     #[must_use]
-    #[doc(hidden)]
     pub fn state(&self) -> Option<&JobState> {
         self.truth.as_deref()
     }
@@ -622,39 +619,33 @@ impl World {
     ///
     /// # Errors
     /// Says what is wrong with it.
-    #[doc(hidden)]
     pub fn load_checkpoint(&self, state: &JobState, step: Step) -> Result<History, String> {
         let record = state.checkpoints.get(&step).ok_or("there is no record of it")?;
         self.memory.load(step.0, &record.stage)
     }
 
     /// From now on a phase takes exactly this long on every rank.
-    #[doc(hidden)]
     pub fn set_exact_length(&mut self, phase: activity::Phase, length: Micros) {
         self.exact.insert(phase, length);
     }
 
     /// Makes every trainer end training once it has applied `step`, as a script's callback can.
-    #[doc(hidden)]
     pub fn stop_early_at(&mut self, step: Step) {
         self.early_stop = Some(step);
     }
 
     /// The step at which the job is to finish.
     #[must_use]
-    #[doc(hidden)]
     pub fn last_step(&self) -> Step {
         Step(self.settings.steps).min(self.early_stop.unwrap_or(Step(u64::MAX)))
     }
 
     /// What happened since the last call.
-    #[doc(hidden)]
     pub fn observe(&mut self) -> Vec<Seen> {
         std::mem::take(&mut self.seen)
     }
 
     /// From now on, the messages of agents, and the inputs and effects of workers, are observed.
-    #[doc(hidden)]
     pub fn enable_trace(&mut self) {
         self.traces = true;
     }

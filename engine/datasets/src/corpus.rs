@@ -8,7 +8,6 @@ use crate::{Error, Mixture, Split, TokenFile};
 
 /// The open splits of a dataset or mixture. Clones share the files.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Corpus {
     /// The training split.
     pub train: Mixture,

@@ -17,10 +17,9 @@ pub mod manifest;
 pub mod mixture;
 mod prefetch;
 pub mod tokens;
-#[doc(hidden)]
-pub mod unstable;
 
 pub use cache::Cache;
+pub use compaction::{ALIGNMENT, Compaction, used_tokens};
 pub use corpus::Corpus;
 pub use folder::Folder;
 pub use manifest::Split;

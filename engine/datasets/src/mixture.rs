@@ -119,7 +119,6 @@ impl Mixture {
     }
 
     /// How many samples of `seq_len` tokens come before a dataset is used up. Validation reads those.
-    #[doc(hidden)]
     #[must_use]
     pub fn samples_in_one_pass(&self, seq_len: u64) -> u64 {
         let held = |file: &TokenFile| file.header().count.saturating_sub(1) / seq_len.max(1);

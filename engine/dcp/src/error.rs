@@ -181,7 +181,6 @@ impl Error {
     }
 
     /// True when the storage did not answer, despite retries.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_unavailable(&self) -> bool {
         use SliceError::Zip;

@@ -11,8 +11,6 @@ use object_store::client::{HttpRequest, HttpResponse};
 use reqwest::{Method, StatusCode};
 use rustix::io::Errno;
 
-use crate::unstable::BUCKET_SLOW;
-
 /// Environment variable with the folder of the files below. Each injected error appends one byte
 /// to the file that caused it.
 pub const VARIABLE: &str = "ELASTIC_FAULT_STORAGE";
@@ -28,6 +26,9 @@ pub const BUCKET_EXPIRED: &str = "bucket-expired";
 pub const BUCKET_ERROR: &str = "bucket-error";
 /// While this file exists, requests to buckets wait.
 pub const BUCKET_HANG: &str = "bucket-hang";
+/// While this file exists, each request to a bucket takes a second longer,
+/// and one in fifty 20 s.
+pub const BUCKET_SLOW: &str = "bucket-slow";
 
 const LATENCY: Duration = Duration::from_secs(1);
 const TAIL_LATENCY: Duration = Duration::from_secs(20);

@@ -42,6 +42,8 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+#![warn(missing_docs)]
+
 pub mod checkpoint;
 pub mod convert;
 pub mod digest;
@@ -49,12 +51,11 @@ pub mod dtype;
 pub mod error;
 pub mod fault;
 pub mod folder;
-#[doc(hidden)]
 pub mod fuzzing;
-mod index;
+pub mod index;
 mod item;
 pub mod load;
-mod partial;
+pub mod partial;
 mod payload;
 pub mod pickle;
 pub mod region;
@@ -63,8 +64,6 @@ pub mod storage;
 mod stream;
 mod threads;
 pub mod titan;
-#[doc(hidden)]
-pub mod unstable;
 pub mod value;
 pub mod verify;
 pub mod writer;

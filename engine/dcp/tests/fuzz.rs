@@ -158,11 +158,11 @@ fn check_index_memory(ranks: u64) {
     let index = dcp::write_index(&dir, &Vec::from_iter((0..ranks).map(shard))).unwrap();
 
     // As in a checkpoint of version 0.3.
-    dir.remove(dcp::unstable::INDEX_PARTS).unwrap();
+    dir.remove(dcp::index::parts::INDEX_PARTS).unwrap();
 
     MEMORY.reset_peak_usage();
     let (before, own) = (MEMORY.current_usage(), rows(ranks / 3));
-    let part = dcp::unstable::open_part(scratch.path(), &|_, saved| *saved == own).unwrap();
+    let part = dcp::partial::open_part(scratch.path(), &|_, saved| *saved == own).unwrap();
     let took = MEMORY.peak_usage() - before;
     println!("{took} bytes of memory for an index of {}", index.bytes);
     assert!(took < 6_000_000 && index.bytes > 6_000_000, "{took} bytes of memory");

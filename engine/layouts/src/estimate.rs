@@ -6,13 +6,12 @@
 //! tensors that autograd keeps of a block (counted from its operations), per
 //! micro-batch in flight; small buffers are left out.
 
-pub(crate) mod attention;
+pub mod attention;
 pub(crate) mod estimator;
 mod gpu;
 pub(crate) mod links;
 mod peak;
 mod rounds;
-#[allow(missing_docs, reason = "only reachable through `unstable`")]
 pub(crate) mod script;
 pub(crate) mod time;
 pub(crate) mod traffic;
@@ -23,7 +22,7 @@ pub use self::{
     gpu::GpuOptions,
     time::{Rates, StepTime},
 };
-use crate::shares::Shares;
+use job_types::shares::Shares;
 
 /// Bytes of an f32.
 const F32: f64 = 4.0;

@@ -8,10 +8,9 @@
 //! [`model`] has the architectures' shapes. [`estimate`] counts memory, bytes and FLOPs, and
 //! [`cost`] combines all of that into one evaluation of a layout.
 
-#[allow(missing_docs, reason = "only reachable through `job::unstable`")]
 pub mod cost;
 pub mod estimate;
-mod median;
+pub mod median;
 pub mod mesh;
 pub mod model;
 pub mod peers;
@@ -20,7 +19,5 @@ pub mod recompute;
 pub mod scatter;
 mod sharding;
 pub mod stragglers;
-pub mod unstable;
 
-pub use job_types::{shares, tree};
 pub use sharding::Sharding;

@@ -8,10 +8,10 @@
 //! context- and tensor-parallel degrees do, so that they are fixed: ranks that
 //! make up no whole group of them stand by.
 
-use job_types::shard::Shard;
+use job_types::{shard::Shard, shares::Shares};
 use serde::{Deserialize, Serialize};
 
-use crate::{Sharding, shares::Shares};
+use crate::Sharding;
 
 /// What is asked of the mesh; the rest follows from the number of ranks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -152,14 +152,12 @@ impl Parallel {
     }
 
     /// With the shard degree of the generation that has these `shares`.
-    #[doc(hidden)]
     #[must_use]
     pub fn chosen(&self, shares: &Shares) -> Self {
-        Self { shards: crate::shares::chosen_shards(shares).unwrap_or(self.shards), ..*self }
+        Self { shards: job_types::shares::chosen_shards(shares).unwrap_or(self.shards), ..*self }
     }
 
     /// The mesh of the generation that has these `shares`.
-    #[doc(hidden)]
     #[must_use]
     pub fn of(&self, sharding: Sharding, width: u32, shares: &Shares) -> Mesh {
         self.chosen(shares).over(sharding, width, shares.ranks() as u32)

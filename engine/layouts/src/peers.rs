@@ -6,7 +6,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use job_types::shard::Tolerance;
+use job_types::shard::Tolerance;
 use job_types::{NodeId, shard::Shard};
 use serde::{Deserialize, Serialize};
 
@@ -30,7 +30,6 @@ pub const DEFAULT_COPIES: u32 = 2;
 
 /// The inputs of the placement of peer copies. All ranks of a generation must use the same policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Policy {
     /// Copies of each shard, as far as nodes and memory allow.
     pub copies: u32,
@@ -57,7 +56,6 @@ impl Default for Policy {
 /// A rank's partners in one round of the gradient exchange. In each round, a rank sends to at most
 /// one rank and receives from at most one, so ranks that take the rounds in order cannot deadlock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Round {
     /// Holds a copy of this rank's shard.
     pub holder: Option<u32>,

@@ -8,7 +8,9 @@ use std::{
     collections::{BTreeSet, BinaryHeap},
 };
 
-use crate::{Sharding, median::median, mesh::Mesh, shares::Shares};
+use job_types::shares::Shares;
+
+use crate::{Sharding, median::median, mesh::Mesh};
 
 /// Compute times are in percent of the median of a pipeline stage's ranks.
 pub const NORMAL: u32 = 100;
@@ -100,7 +102,7 @@ impl Workload {
     #[must_use]
     pub fn even(mesh: Mesh, sharding: Sharding, micro_batches: u32) -> Self {
         let shares = match sharding.cuts_gradients() && mesh.stages == 1 {
-            true => crate::shares::aligned(micro_batches, mesh.replicas, mesh.shards),
+            true => job_types::shares::aligned(micro_batches, mesh.replicas, mesh.shards),
             false => Shares::even(micro_batches, mesh.degree() / lockstep(mesh, sharding)),
         };
         Self { shares, idle: BTreeSet::new() }
@@ -143,7 +145,7 @@ impl Workload {
             pipelines[*pipeline as usize] > NORMAL && groups[at].time_with_all(counts[at]) > time
         };
         let idle = (0..mesh.degree()).filter(is_idle).collect();
-        (Self { shares: crate::shares::uneven(&counts), idle }, time)
+        (Self { shares: job_types::shares::uneven(&counts), idle }, time)
     }
 }
 
@@ -234,7 +236,7 @@ mod tests {
         let (ddp, time) = Workload::balanced(DDP, Sharding::Replicated, 28, &slowdowns);
         assert_eq!(
             (ddp.shares, ddp.idle.len(), time),
-            (crate::shares::uneven(&[8, 4, 8, 8]), 0, 800)
+            (job_types::shares::uneven(&[8, 4, 8, 8]), 0, 800)
         );
 
         let mesh = Mesh { shards: 4, sharded: true, ..Mesh::SOLO };

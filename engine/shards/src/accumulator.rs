@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use layouts::tree::Counter;
+use job_types::tree::Counter;
 use transport::collective::Reduction;
 
 use crate::{Buffer, Result, Rows, buffer::cast};
@@ -25,7 +25,6 @@ pub struct Accumulator<B: Buffer> {
 
 /// How to allocate a gradient buffer.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct BufferSpec<D> {
     /// The number of elements.
     pub length: usize,
@@ -74,7 +73,6 @@ impl<B: Buffer> Accumulator<B> {
     }
 
     /// Keeps its sums in this dtype instead of float32. Every addition then rounds to it.
-    #[doc(hidden)]
     pub fn summing_in(self, kind: B::Kind) -> Self {
         Self { kind, ..self }
     }

@@ -6,11 +6,8 @@
 
 use std::{ops::Range, sync::Arc, time::Instant};
 
-use layouts::{
-    scatter::{Route, Teams, Transfer},
-    shares::Shares,
-    unstable::route_of_shares,
-};
+use job_types::shares::Shares;
+use layouts::scatter::{Route, Teams, Transfer, route::route_of_shares};
 use transport::collective::{Communicator, Pending, Reduction};
 
 use crate::{
@@ -47,7 +44,7 @@ pub enum AllReduce<B: Buffer> {
 }
 
 impl Routes {
-    /// Plans the routes. `teams` come from [`layouts::unstable::all_reduce_groups`].
+    /// Plans the routes. `teams` come from [`layouts::scatter::teams::all_reduce_groups`].
     pub fn new(teams: &Teams, shares: &Shares) -> Self {
         let there = route_of_shares(teams, shares).into();
         let back = teams.full_route().into();

@@ -11,9 +11,9 @@ use job_types::Step;
 use layouts::{
     Sharding,
     estimate::{Estimator, GpuOptions},
+    median::median,
     mesh::Mesh,
     stragglers::{Detector, NORMAL, RETRY_STEPS, Workload},
-    unstable::median,
 };
 use transport::collective::Communicator;
 
@@ -80,7 +80,6 @@ impl ComputeTimer {
 
     /// Adds the size of a sampled micro-batch, if sizes differ. The unit is the caller's, but a
     /// micro-batch of twice the size must take at most twice as long.
-    #[doc(hidden)]
     pub fn add_work(&mut self, work: u64) {
         self.work += work;
     }

@@ -121,7 +121,6 @@ pub trait Buffer: Debug + Send + Sized + 'static {
 
 /// Equally spaced rows of a matrix.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Rows<'a, B> {
     /// The whole matrix, in C order.
     pub matrix: &'a B,

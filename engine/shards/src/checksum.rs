@@ -25,7 +25,6 @@ const GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Checksums that are the same on every mesh. A change of any one element changes them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StateChecksums {
     /// The checksum of the weights.
     pub weights: u64,

@@ -10,11 +10,11 @@ use job_types::{
     NodeId, Step, Token,
     health::Health,
     integrity::{Checksum, Corruption, Mismatch},
-    shard::Source,
+    shard::{Source, Tolerance},
 };
 use layouts::{
     mesh::Mesh,
-    peers::{Host, Partners, Policy, Round, Tolerance},
+    peers::{Host, Partners, Policy, Round},
 };
 use serde::{Deserialize, Serialize};
 use transport::collective::Communicator;
@@ -23,7 +23,6 @@ use crate::{Result, balance::Balancer, spares::update_threads, transfer::all_gat
 
 /// When the state last passed an integrity check. It moves between ranks with the state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Checked {
     /// The step of the last check that passed.
     pub trusted: Step,

@@ -7,7 +7,7 @@
 use std::time::Instant;
 
 use layouts::scatter::{Teams, Transfer};
-use transport::collective::{Communicator, Reduce, unstable::FirstTransfer};
+use transport::collective::{Communicator, FirstTransfer, Reduce};
 
 use crate::{Buffer, Result, reduce_scatter::slots};
 

@@ -12,8 +12,7 @@
 //!   state, so that it survives restarts.
 
 use job_types::Step;
-use trajectory::unstable::Hasher;
-pub use trajectory::{LossChain, ParseChainError};
+use trajectory::Hasher;
 
 use crate::layout::{Layout, Param};
 
@@ -97,8 +96,9 @@ fn hash_params(layout: &Layout, buffers: &[&[f32]]) -> Hasher {
 
 #[cfg(test)]
 mod tests {
+    use layouts::model::{Declaration, Initial, Split};
+
     use super::*;
-    use crate::layout::{Declaration, Initial, Split};
 
     fn layout(names: &[&str]) -> Layout {
         let declare = |name: &&str| Declaration::new(name, &[2, 3], Split::Rows, Initial::Zeros);

@@ -8,10 +8,11 @@ use std::{ops::Range, thread};
 use job_types::{Step, finish::FinalDigests, shard::Shard};
 use layouts::mesh::Mesh;
 use serde::{Deserialize, Serialize};
-use trajectory::unstable::Hasher;
+use trajectory::Hasher;
 
-use crate::policy::Context;
-use crate::{Buffer, CHUNK, Error, Result, Sharded, Store, digest, placement::Portion};
+use crate::{
+    Buffer, CHUNK, Error, Result, Sharded, Store, digest, placement::Portion, policy::Context,
+};
 
 /// What the console calls the computation of SHA-256 digests.
 pub const TASK: &str = "computing sha256";

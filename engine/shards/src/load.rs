@@ -99,7 +99,7 @@ impl<'a> Saved<'a> {
             reads.push((self.tensor(&fqn)?, region));
             buffers.push(buffer);
         }
-        dcp::unstable::read_merged(self.source, &reads, |number, bytes| {
+        dcp::convert::reader::read_merged(self.source, &reads, |number, bytes| {
             Error::poll(self.abort)?;
             let bytes = bytes.map_err(|error| match error {
                 convert::Error::Checkpoint(error) => Error::Checkpoint(error),

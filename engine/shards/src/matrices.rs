@@ -11,15 +11,14 @@
 use std::{collections::BTreeMap, ops::Range, time::Instant};
 
 use layouts::{mesh::Mesh, peers};
-use transport::collective::Communicator;
-use transport::collective::unstable::FirstTransfer;
+use transport::collective::{Communicator, FirstTransfer};
 
-use crate::policy::Context;
 use crate::{
     Buffer, Error, Result, Sharded, Store, Tensors,
     exchange::Exchange,
     layout::Layout,
     placement::{Placement, Portion},
+    policy::Context,
     reduce_scatter::slots as consecutive_ranges,
 };
 

@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use layouts::shares::{TreeNode, cover};
+use job_types::shares::{TreeNode, cover};
 use trajectory::norms;
 use transport::collective::Communicator;
 

@@ -360,10 +360,12 @@ fn partition_point(count: u32, is_before: impl Fn(u32) -> bool) -> u32 {
 pub(crate) mod tests {
     use std::cell::Cell;
 
-    use layouts::Sharding;
+    use layouts::{
+        Sharding,
+        model::{Declaration, Initial, Split},
+    };
 
     use super::*;
-    use crate::layout::{Declaration, Initial, Split};
 
     const ROW: usize = crate::layout::BLOCK_ELEMENTS;
 

@@ -16,7 +16,6 @@ use crate::{Buffer, Error, Kernels, Result, Store, layout::Param, placement::Por
 
 /// A rectangular region of a tensor to save.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Piece<B> {
     /// The tensor's key, and its path in the state dict.
     pub key: (String, Vec<Segment>),

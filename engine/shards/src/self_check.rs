@@ -1,6 +1,6 @@
 //! Compares the GPU kernels that have no fallback with the CPU, which gives the same bits.
 
-use transport::collective::unstable::wrong_reduction_kernel;
+use transport::collective::wrong_reduction_kernel;
 
 use crate::{
     Buffer, Error, Kernels, Result,

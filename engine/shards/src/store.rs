@@ -48,7 +48,6 @@ pub struct Store<B: Buffer, P> {
 
 /// The weights and the optimizer state of one shard.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Tensors<B> {
     /// The master weights.
     pub weights: Sharded<B>,

@@ -5,10 +5,7 @@
 use std::time::Instant;
 
 use job_types::codec;
-use trajectory::{
-    unstable::{Count, Relay},
-    vote::Ballot,
-};
+use trajectory::{Count, Relay, vote::Ballot};
 use transport::collective::Communicator;
 
 use crate::Result;

@@ -3,16 +3,15 @@
 use std::cell::OnceCell;
 
 use layouts::{
-    model::{Extensions, Footprint, Outline},
+    model::{Extensions, Footprint, Outline, extensions::expert_batches},
     recompute::Keeps,
-    unstable::expert_batches,
 };
+use shards::layout::Layout;
 use tch::{Kind, Tensor};
 
 use crate::{
     Config, Device,
     config::Reduction,
-    layout::Layout,
     model::{
         Error, MicroBatch, Model, Part, Pass, Peers, Recompute, Shape, Unit,
         batch::Sequences,

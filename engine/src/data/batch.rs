@@ -5,7 +5,7 @@
 //! global batch B, position j = s·B + i of the run holds sample
 //! π(j mod N) of epoch j div N; micro-batch m of step s is the positions from
 //! s·B + m·b on, b of them. A batch may straddle two epochs. Nothing here depends
-//! on ranks: who computes a micro-batch is [`layouts::shares::Shares`]'s business.
+//! on ranks: who computes a micro-batch is [`job_types::shares::Shares`]'s business.
 //!
 //! In a [mixture](datasets::mixture), each position belongs to one dataset and holds the next
 //! sample in that dataset's own order.
@@ -15,15 +15,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use datasets::Mixture;
+use datasets::{Mixture, TokenFile, tokens};
 use job_types::Step;
-
-use super::{
+use trajectory::{
     ledger::{self, Ledger},
     permutation::Permutation,
-    reader::Reader,
-    tokens::{self, TokenFile},
 };
+
+use super::reader::Reader;
 use crate::state::cursor::Cursor;
 
 /// Sizes of samples and batches.

@@ -12,10 +12,7 @@ mod reader;
 pub(crate) mod schedule;
 
 pub use batch::{Batch, Batches, Validation};
-pub use datasets::{Corpus, TokenFile, tokens};
-pub use ledger::Ledger;
-pub use permutation::Permutation;
-pub use trajectory::{ledger, permutation};
+use trajectory::{ledger, permutation};
 
 #[cfg(test)]
 mod tests;

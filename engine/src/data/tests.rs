@@ -6,14 +6,16 @@ use std::{
     process::Command,
 };
 
+use datasets::TokenFile;
 use job_types::{
     Era, Generation, JobId, Step, Token,
+    shares::Shares,
     tokens::{Header, Width},
 };
-use layouts::shares::Shares;
 use sha2::{Digest, Sha256};
+use trajectory::ledger::Ledger;
 
-use super::{Batches, Ledger, TokenFile, batch::Sizes};
+use super::{Batches, batch::Sizes};
 
 const SIZES: Sizes = Sizes { seq_len: 4, local_batch: 2, global_batch: 8 };
 const SEED: u64 = 42;

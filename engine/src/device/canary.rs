@@ -2,8 +2,12 @@
 //! Mixed CPU or GPU models would otherwise break TRAJ-1 silently. It also loads the GPU kernels
 //! before any collective can block that.
 
+use layouts::model::Declaration;
 use sha2::{Digest, Sha256};
-use shards::unstable::optimizer::ElementWise;
+use shards::optimizer::{
+    adamw::{AdamW, Update},
+    element_wise::ElementWise,
+};
 use tch::{Kind, Tensor};
 
 use super::{Flat, cuda};
@@ -11,9 +15,7 @@ use crate::{
     Device,
     config::{Dtype, Reduction},
     ffi,
-    layout::Declaration,
     model::{Chain, Error, MicroBatch, Recompute, Shape},
-    optimizer::{AdamW, Update},
     random::Stream,
 };
 

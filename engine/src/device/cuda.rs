@@ -37,7 +37,7 @@ pub fn check_kernels(
     crate::Device::Gpu(index).select(collective::Reduction::Ordered)?;
     let context = open_once(index, wants_fused)?;
     if checks_required {
-        shards::unstable::check_kernels::<Flat>(tch::Device::Cuda(index))?;
+        shards::check_kernels::<Flat>(tch::Device::Cuda(index))?;
     }
     Ok(context.fused_warning.clone())
 }
@@ -104,7 +104,7 @@ impl Context {
             Err(error) => return Err(error),
         };
         // A shortage may pass, and says nothing about the kernels.
-        if shards::unstable::OutOfMemory::classify(&problem).is_some() {
+        if shards::OutOfMemory::classify(&problem).is_some() {
             return Err(Error::Torch(problem));
         }
         // After an illegal address, libtorch's operators would fail too.

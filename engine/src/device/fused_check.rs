@@ -2,7 +2,8 @@
 //!
 //! Sizes are small, but span several blocks of threads and end within one.
 
-use layouts::{model::BaseFormat, tree};
+use job_types::tree;
+use layouts::model::BaseFormat;
 use tch::{Device, Kind, Tensor};
 use transport::collective::Gpu;
 

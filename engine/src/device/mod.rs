@@ -100,3 +100,12 @@ impl Device {
         ffi::cuda::synchronize(index)
     }
 }
+
+/// Empties libtorch's cache, so that a link probe's communicator has memory, and returns the GPU.
+#[must_use]
+pub fn gpu_without_cache(device: Device) -> Option<transport::collective::Gpu> {
+    let Device::Gpu(index) = device else { return None };
+    // A GPU that fails here also fails the probe, which then names it.
+    let _ = device.release_cached_memory();
+    Some(transport::collective::Gpu::clone(&cuda::context(index).ok()?.gpu))
+}

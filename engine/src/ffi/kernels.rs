@@ -80,7 +80,7 @@ impl Heads {
         let outputs = outputs.map(|out| out.as_mut_ptr().expose_provenance());
         let count = self.batch * self.groups;
         let length = threads::part_len(count as usize, (self.time * self.time) as usize);
-        threads::for_each((0..count).step_by(length), |begin| {
+        shards::for_each((0..count).step_by(length), |begin| {
             kernel(
                 outputs.map(std::ptr::with_exposed_provenance_mut),
                 begin,

@@ -1,8 +1,8 @@
 //! The tokens of a micro-batch, and where documents begin in them.
 
 use datasets::{
+    ALIGNMENT,
     examples::{self, MASKED, STARTS},
-    unstable::ALIGNMENT,
 };
 use serde::{Deserialize, Serialize};
 use tch::{Device, Kind, Tensor};

@@ -2,7 +2,7 @@
 //! positions, and SwiGLU (arXiv 2002.05202). All families but GPT-2 use this block, with their
 //! [`Variant`] and their [`Extensions`](layouts::model::Extensions).
 
-use layouts::{model::Temperature, unstable::Variant};
+use layouts::model::{Temperature, variant::Variant};
 use tch::{Kind, Tensor};
 
 use super::{

@@ -66,7 +66,7 @@ pub(crate) fn pad(
 ) -> Result<(Tensor, Tensor), Error> {
     let width = vocab_size.div_ceil(ranks).next_multiple_of(fused::VECTOR) as i64;
     let padded = logits.f_pad([0, width - logits.size()[2]], "constant", UNSEEN)?;
-    // As in `shards::unstable::part_of`, the first `longer` ranks have one more token.
+    // As in `shards::layout::lanes::part_of`, the first `longer` ranks have one more token.
     let (fewest, longer) = ((vocab_size / ranks) as i64, (vocab_size % ranks) as i64);
     let owner = targets
         .f_floor_divide_scalar(fewest + 1)?
@@ -169,8 +169,9 @@ fn parts(
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 mod tests {
+    use shards::layout::lanes::part_of;
+
     use super::*;
-    use shards::unstable::part_of;
 
     #[test]
     fn a_renumbered_target_picks_its_own_logit() {

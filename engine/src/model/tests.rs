@@ -1,7 +1,8 @@
-use super::{unit::Notes, *};
+use layouts::model::Declaration;
 use tch::Kind;
 
-use crate::{ffi::prepare_libtorch, layout::Declaration};
+use super::{unit::Notes, *};
+use crate::ffi::prepare_libtorch;
 
 /// Weights that depend on nothing but their position: enough to tell bits apart.
 fn tensors(shape: &Shape, kind: Kind) -> Vec<Tensor> {

@@ -1,7 +1,7 @@
 //! The embedding and the output head, with the rows that LoRA trains for some tokens. Every
 //! tensor-parallel rank holds all those rows, as differences to the frozen ones.
 
-use shards::unstable::part_of;
+use shards::layout::lanes::part_of;
 use tch::Tensor;
 
 use super::{Error, Unit, batch::upload};

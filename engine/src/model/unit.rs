@@ -9,7 +9,7 @@ use std::{
 };
 
 use layouts::model::{Extensions, Local};
-use shards::unstable::part_of;
+use shards::layout::lanes::part_of;
 use tch::{Device, Kind, Tensor};
 
 use super::{

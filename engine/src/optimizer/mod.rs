@@ -10,11 +10,11 @@ pub(crate) mod rules;
 pub mod scaling;
 pub mod schedule;
 
-pub use adamw::{AdamW, Update};
+use adamw::{AdamW, Update};
 pub use scaling::LossScale;
 pub use schedule::Schedule;
-pub use sgd::Sgd;
-pub use shards::optimizer::{adamw, clip, sgd};
+use sgd::Sgd;
+use shards::optimizer::{adamw, sgd};
 
 /// An optimizer.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -2,7 +2,8 @@
 
 use std::time::Instant;
 
-use layouts::{Sharding, mesh::Parallel, shares::Shares};
+use job_types::shares::Shares;
+use layouts::{Sharding, mesh::Parallel};
 use transport::collective::{self, Communicator, HostMesh, Reduction};
 
 use super::{groups::partitions, sharding::Placement};
@@ -20,7 +21,6 @@ pub struct Connector {
 
 impl Connector {
     /// Adapts the connector to the parallelism that a plan's `shares` have chosen.
-    #[doc(hidden)]
     #[must_use]
     pub fn for_shares(&self, shares: Option<&Shares>) -> Self {
         let parallel = shares.map_or(self.parallel, |of| self.parallel.chosen(of));

@@ -1,10 +1,10 @@
 //! Data parallelism over accumulated gradients: the all-reduce of DDP and HSDP, and the
 //! reduce-scatter of ZeRO-1. A bucket's reduction overlaps with the rest of the backward pass.
 
-use shards::unstable::{all_reduce::AllReduce, widen};
+use shards::{all_reduce::AllReduce, reduce_scatter::Splits, widen};
 use transport::collective::{Reduce, Reduction};
 
-use super::{fsdp::Splits, groups::Comms};
+use super::groups::Comms;
 use crate::{Error, device::Flat, params::accumulator::Accumulator};
 
 /// The data-parallel reduction of one bucket of gradients: an [`AllReduce`] for each accumulator.

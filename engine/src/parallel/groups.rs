@@ -3,17 +3,15 @@
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Instant};
 
-use job_types::Token;
+use job_types::{Token, shares::Shares};
 use layouts::{
     Sharding,
     mesh::{Mesh, Place},
     pipeline::{Schedule, Timeline},
-    scatter::{self, Teams, Wave},
-    shares::Shares,
+    scatter::{self, Teams, Wave, teams::all_reduce_groups},
     stragglers::Workload,
-    unstable::all_reduce_groups,
 };
-use shards::unstable::{Contact, all_reduce::Routes};
+use shards::{Contact, all_reduce::Routes};
 use transport::collective::{self, Communicator, Overlapped, Partition, Reduction, groups};
 
 use crate::{
@@ -53,7 +51,7 @@ pub(crate) struct ParallelContext {
     replicas: Teams,
     pub(crate) routes: Option<Routes>,
     sharding: Sharding,
-    /// See [`crate::unstable::keep_weights_gathered`].
+    /// See [`crate::keep_weights_gathered`].
     pub(crate) keeps_weights: bool,
     limit: Option<RoundLimit>,
     /// Whether all pipelines have equally many turns.

@@ -29,7 +29,7 @@ impl Ties {
         // Tied parameters are dense ones.
         let lane = |rank| match mesh.place(rank).tensor as usize {
             lane if placement.shards_dense() => {
-                shards::unstable::dense_lane(placement.layout(), lane)
+                shards::layout::lanes::dense_lane(placement.layout(), lane)
             }
             lane => lane,
         };

@@ -6,19 +6,21 @@
 use std::{ops::Range, path::PathBuf, sync::Arc};
 
 use dcp::Checkpoint;
-use layouts::model::{BaseFormat, Lora, Moe};
+use layouts::model::{BaseFormat, Declaration, Initial, Lora, Moe, Split};
 use rayon::prelude::*;
-use shards::unstable::expert_parallel_layout;
+use shards::{
+    CHUNK,
+    layout::{Layout, Param, build::expert_parallel_layout},
+};
 use tch::{Device, Kind, Tensor};
 
 use super::sharded::Sharded;
 use crate::{
     Config, Error,
     device::Flat,
-    layout::{Declaration, Initial, Layout, Param, Split},
     model::{self, weights::Weight},
     quantize::nf4::{self, Nf4},
-    state::{CHUNK, initial, load},
+    state::{initial, load},
 };
 
 const WORD_BYTES: usize = 4;

@@ -2,12 +2,13 @@
 
 use std::ops::Range;
 
-use layouts::shares::{TreeNode, cover};
+use job_types::shares::{TreeNode, cover};
+use shards::accumulator::BufferSpec;
 use tch::{Device, Tensor};
 use transport::collective::{Reduction, tree::add_assign};
 
-use super::accumulator::{Accumulator, BufferSpec};
-use crate::{device::Flat, tree};
+use super::accumulator::Accumulator;
+use crate::device::Flat;
 
 /// The gradients of one rank's micro-batches of one step.
 #[derive(Debug)]
@@ -97,7 +98,7 @@ impl TreeAccumulator {
 /// into `out`: what the exchange of a step computes, in one process.
 ///
 /// # Errors
-/// [`tree::Error`] when the pieces do not make up the whole.
+/// [`job_types::tree::Error`] when the pieces do not make up the whole.
 ///
 /// # Panics
 /// When a piece is not as long as `out`.
@@ -105,9 +106,9 @@ pub fn combine(
     total: u32,
     pieces: &[(TreeNode, &[f32])],
     out: &mut [f32],
-) -> Result<(), tree::Error> {
+) -> Result<(), job_types::tree::Error> {
     let owned = pieces.iter().map(|(node, piece)| (*node, piece.to_vec()));
-    let sum = tree::combine(total, owned, |mut left, right| {
+    let sum = job_types::tree::combine(total, owned, |mut left, right| {
         add_assign(&mut left, &right);
         left
     })?;
@@ -120,7 +121,7 @@ pub fn combine(
 
 #[cfg(test)]
 mod tests {
-    use layouts::shares::Shares;
+    use job_types::shares::Shares;
     use proptest::prelude::*;
 
     use super::*;

@@ -3,10 +3,9 @@
 pub(crate) mod base;
 pub mod gradient;
 
-pub use shards::layout;
 
 pub(crate) mod accumulator {
-    pub(crate) use shards::accumulator::BufferSpec;
+    
     pub(crate) type Accumulator = shards::accumulator::Accumulator<crate::device::Flat>;
 }
 

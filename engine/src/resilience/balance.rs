@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use layouts::estimate::{Estimator, GpuOptions};
-pub(crate) use shards::ComputeTimer;
+use shards::ComputeTimer;
 use transport::collective::{Communicator, Reduction, blocked};
 
 use crate::{Device, Engine, Error, model, parallel::groups::Comms};

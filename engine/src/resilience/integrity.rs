@@ -9,10 +9,7 @@ use job_types::{
     Step,
     integrity::{Checksum, STATE},
 };
-use shards::{
-    Buffer,
-    unstable::policy::{self, Context},
-};
+use shards::{Buffer, policy::Context};
 use tch::{Device, Kind, Tensor};
 use transport::collective::Communicator;
 
@@ -65,7 +62,7 @@ impl Engine {
         deadline: Instant,
     ) -> Result<(), Error> {
         self.open("check_integrity")?;
-        policy::check_integrity(self, &mut Context { comm, abort, deadline })
+        shards::policy::check_integrity(self, &mut Context { comm, abort, deadline })
     }
 
     /// Notes that the state is being saved. If it is unchecked, a check becomes due before the next

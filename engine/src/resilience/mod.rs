@@ -10,10 +10,10 @@ use layouts::{
     peers::{Host, Policy},
     stragglers::Workload,
 };
-pub(crate) use shards::Cluster;
+use shards::Cluster;
 use shards::{
     Checked,
-    unstable::policy::{self, Context, Protection, Rank, Status},
+    policy::{Context, Protection, Rank, Status},
 };
 use transport::collective::Communicator;
 
@@ -58,7 +58,7 @@ impl Engine {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<(), Error> {
-        policy::protect(self, &mut Context { comm, abort, deadline })
+        shards::policy::protect(self, &mut Context { comm, abort, deadline })
     }
 
     /// The shards that this rank holds, and any corruption or stragglers that it has found.

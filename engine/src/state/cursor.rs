@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use dcp::Value;
 use job_types::{Step, divergence::Divergence, explosion::Rise};
 use serde::{Deserialize, Serialize};
-use shards::unstable::policy;
 use trajectory::{spikes::LossMonitor, vote::Verdict};
 
 use crate::{Engine, data::Batches};
@@ -76,7 +75,7 @@ impl Engine {
     /// A float16 overflow does not count while the loss scale can still shrink.
     #[must_use]
     pub fn divergence(&self, limit: u64) -> Option<Divergence> {
-        policy::divergence(self.position()?, self.cursor.non_finite, limit)
+        shards::policy::divergence(self.position()?, self.cursor.non_finite, limit)
     }
 
     /// The run of high losses that training is in, if [`crate::Config::spikes`] looks for them.

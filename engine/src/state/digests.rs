@@ -2,16 +2,20 @@
 
 use std::time::Instant;
 
-use job_types::shard::Shard;
+use job_types::{finish::FinalDigests, shard::Shard};
 use layouts::mesh::Mesh;
 use serde::{Deserialize, Serialize};
-use shards::checksum::StateChecksums;
+use shards::{
+    checksum::StateChecksums,
+    final_digests::{self, PartialHash, Request},
+    policy,
+};
 use transport::collective::Communicator;
 
 use super::Progress;
 use crate::{Engine, Error};
 
-/// Digests that anyone can recompute with PyTorch; see [`crate::digest`].
+/// Digests that anyone can recompute with PyTorch; see [`shards::digest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digests {
     /// The digest of the weights.
@@ -81,4 +85,16 @@ impl Engine {
         self.settle()?;
         Ok((self.place()?.mesh, progress))
     }
+}
+
+/// The digests for the final report. All ranks call it together.
+pub fn final_digests(
+    engine: &mut Engine,
+    request: &Request,
+    partial: &mut PartialHash,
+    cx: &mut policy::Context,
+) -> Result<FinalDigests, Error> {
+    let (mesh, progress) = engine.trim(cx.comm)?;
+    let (store, place) = (&engine.state.store, (mesh, progress.step));
+    Ok(final_digests::compute(store, place, None, request, partial, cx)?)
 }

@@ -2,13 +2,14 @@
 
 use std::ops::Range;
 
-use super::{CHUNK, row_chunks};
-use crate::{
-    layout::{Initial, Layout, Param},
-    model::Error,
-    params::sharded::Sharded,
-    random::Stream,
+use layouts::model::Initial;
+use shards::{
+    CHUNK,
+    layout::{Layout, Param},
+    row_chunks,
 };
+
+use crate::{model::Error, params::sharded::Sharded, random::Stream};
 
 /// Writes the initial values into zeroed `weights`. They are drawn on the host, so CPUs and GPUs
 /// start from the same bits.

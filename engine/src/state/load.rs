@@ -6,25 +6,19 @@ use std::{ops::Range, path::Path};
 use dcp::{Checkpoint, Dtype, Region, Value, convert};
 use job_types::{Step, shard::Shard};
 use shards::{
+    layout::{Layout, Param},
     load::{self, Saved},
+    needs::Needs,
     save::{regions, shape, state_key},
-    unstable::needs::Needs,
 };
 use tch::{Device, Kind};
-use trajectory::spikes::LossMonitor;
+use trajectory::{LossChain, spikes::LossMonitor};
 
 use super::{
     cursor::Cursor,
     save::{CHECKED_STEP, CURSOR, LOSS, LOSS_CHAIN, LOSS_SCALE, UPCAST},
 };
-use crate::{
-    Engine, Error, Progress,
-    config::Training,
-    device::Flat,
-    digest::LossChain,
-    layout::{Layout, Param},
-    optimizer::LossScale,
-};
+use crate::{Engine, Error, Progress, config::Training, device::Flat, optimizer::LossScale};
 
 impl Engine {
     /// Takes the state of a checkpoint, for this rank's place in the generation
@@ -48,7 +42,7 @@ impl Engine {
         abort: &dyn Fn() -> bool,
     ) -> Result<Step, Error> {
         let needs = self.needs(self.target());
-        let checkpoint = dcp::unstable::open_part(folder, &|fqn, saved| needs.meets(fqn, saved))?;
+        let checkpoint = dcp::partial::open_part(folder, &|fqn, saved| needs.meets(fqn, saved))?;
         let source = Source { checkpoint: checkpoint.with_torchtitan_names()?, folder };
         let saved = Saved::new(&source.checkpoint, folder, abort);
         let slots =

@@ -13,13 +13,13 @@ use std::sync::Arc;
 
 use job_types::{Step, shard::Shard};
 use serde::{Deserialize, Serialize};
-pub(crate) use shards::{CHUNK, row_chunks};
+
+use shards::layout::Layout;
+use trajectory::LossChain;
 
 use crate::{
     Error,
     device::Flat,
-    digest::LossChain,
-    layout::Layout,
     model,
     optimizer::LossScale,
     parallel::{fsdp::ComputeWeights, groups::Comms, sharding::Portion},

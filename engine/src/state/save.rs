@@ -14,14 +14,16 @@ use dcp::{
     Dtype, Region, Value,
     staging::{Buffers, Snapshot},
 };
-use shards::save::{self, Download, state_key};
+use shards::{
+    layout::Param,
+    save::{self, Download, state_key},
+};
 use trajectory::spikes::LossMonitor;
 
 use crate::{
     Engine, Error, Progress,
     config::Config,
     device::Flat,
-    layout::Param,
     optimizer::{LossScale, rules::Optimizers},
 };
 

@@ -1,15 +1,11 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use shards::spares::Spares;
+use layouts::model::{Declaration, Initial, Split};
+use shards::{optimizer::adamw::Update, spares::Spares};
 use tch::Device;
 
 use super::*;
-use crate::{
-    layout::{Declaration, Initial, Split},
-    optimizer::{Update, rules::Optimizers},
-    random::Stream,
-    train::update,
-};
+use crate::{optimizer::rules::Optimizers, random::Stream, train::update};
 
 #[test]
 fn a_copy_gets_the_bits_of_its_owner_on_any_number_of_threads() {

@@ -2,16 +2,15 @@
 
 use std::{ops::Range, sync::Arc};
 
-use layouts::{
-    model::{Footprint, Outline},
-    unstable::{check_float8_shards, expert_batches},
+use layouts::model::{
+    Footprint, Outline,
+    extensions::{check_float8_shards, expert_batches},
 };
-use shards::unstable::expert_parallel_layout;
+use shards::layout::{Layout, build::expert_parallel_layout};
 
 use crate::{
     Config, Device, Error, config,
     device::cuda,
-    layout::Layout,
     model::{Chain, registry, unit::flash::wide::wide_attention_falls_back},
     parallel::sharding::Placement,
     params::base::Base,

@@ -14,15 +14,15 @@ use layouts::{
     Sharding,
     pipeline::{Action, Pass as Kind, Slot, Timeline},
 };
-use shards::exchange::Exchange;
+use shards::{ComputeTimer, exchange::Exchange, layout::Layout};
+use trajectory::ledger::Ledger;
 
 use super::grad_reduce::Reducer;
 use crate::{
     Error,
     config::Config,
-    data::{Ledger, batch::Batches},
+    data::batch::Batches,
     device::Flat,
-    layout::Layout,
     model::{self, Part, Pass},
     parallel::{
         groups::Comms,
@@ -32,7 +32,7 @@ use crate::{
     params::sharded::Sharded,
     random::Stream,
     resilience::{
-        balance::{ComputeTimer, Sample, timed},
+        balance::{Sample, timed},
         integrity::{Checksums, flip_bit},
     },
     state::{State, Store},

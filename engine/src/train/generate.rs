@@ -47,7 +47,6 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Self::logits`].
-    #[doc(hidden)]
     pub fn generate_until(
         &self,
         prompt: &[i64],

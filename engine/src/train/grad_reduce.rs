@@ -10,25 +10,26 @@
 use std::{collections::VecDeque, ops::Range, sync::Arc};
 
 use job_types::shard::Shard;
-use layouts::scatter::Route;
+use layouts::{model::Split, scatter::Route};
+use shards::{
+    accumulator::BufferSpec,
+    layout::{Layout, Param},
+    reduce_scatter::Splits,
+};
 use tch::{Device, Kind, Tensor};
 use transport::collective::Reduction;
 
 use crate::{
     Config, Error,
     device::Flat,
-    layout::{Layout, Param, Split},
     model::{self, Group},
     parallel::{
         ddp::BucketReduce,
-        fsdp::{ReduceScatter, Splits},
+        fsdp::ReduceScatter,
         groups::{Comms, ParallelContext},
         sharding::{Placement, Portion, cuts_within},
     },
-    params::{
-        accumulator::{Accumulator, BufferSpec},
-        sharded::Sharded,
-    },
+    params::{accumulator::Accumulator, sharded::Sharded},
     state::State,
 };
 

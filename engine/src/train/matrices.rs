@@ -1,8 +1,9 @@
 //! Computes Muon's update directions: runs each [`MatrixRule`] on whole, gathered matrices.
 
 use layouts::{mesh::Mesh, peers};
-use shards::unstable::{
+use shards::{
     matrices::{Directions, Piece, Plan},
+    optimizer::adamw::Update,
     policy::Context,
 };
 use tch::{Device, Kind, Tensor};
@@ -12,10 +13,7 @@ use crate::{
     Engine, Error,
     device::Flat,
     model,
-    optimizer::{
-        Update,
-        rules::{MatrixRule, Optimizers},
-    },
+    optimizer::rules::{MatrixRule, Optimizers},
     parallel::sharding::Placement,
     params::sharded::Sharded,
 };
@@ -80,9 +78,10 @@ fn transform(rule: &dyn MatrixRule, parts: &[(&Piece, Flat)]) -> Result<(), mode
 #[allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 mod tests {
     use layouts::{Sharding, mesh::Parallel, model::find};
+    use shards::layout::Layout;
 
     use super::*;
-    use crate::{config, layout::Layout, train::build::units};
+    use crate::{config, train::build::units};
 
     #[test]
     fn a_rank_of_1024_gathers_few_matrices_of_llama_70b() {

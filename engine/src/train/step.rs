@@ -23,21 +23,27 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job_types::{Step, Token, codec, shard::Shard};
-use layouts::{
-    pipeline::Action,
+use datasets::Corpus;
+use job_types::{
+    Step, Token, codec,
+    shard::Shard,
     shares::{Shares, TreeNode, cover},
 };
+use layouts::pipeline::Action;
 use shards::{
+    Cluster,
+    layout::Layout,
+    matrices::{Directions, Plan, direction},
     norm,
-    unstable::{
-        matrices::{Directions, Plan, direction},
-        policy::{Context, Protection},
-        vote::cast,
-    },
+    optimizer::{adamw::Update, clip},
+    policy::{Context, Protection},
+    vote::cast,
 };
 use tch::Kind;
-use trajectory::vote::{Ballot, Verdict};
+use trajectory::{
+    ledger::Ledger,
+    vote::{Ballot, Verdict},
+};
 use transport::collective::{Communicator, Reduction};
 
 use super::{
@@ -49,19 +55,17 @@ use super::{
 use crate::{
     Error,
     config::{Config, Dtype},
-    data::{Batches, Corpus, Ledger},
+    data::Batches,
     device::Flat,
-    layout::Layout,
-    optimizer::{LossScale, Schedule, Update, clip, rules::Optimizers},
+    optimizer::{LossScale, Schedule, rules::Optimizers},
     parallel::{
         fsdp::ComputeWeights,
         groups::ParallelContext,
         sharding::{Placement, Portion},
     },
     params::sharded::Sharded,
-    resilience::{Cluster, integrity::Checksums},
+    resilience::integrity::Checksums,
     state::{Progress, State, Store, cursor::Cursor},
-    tree,
 };
 
 /// The longest ballot that is exchanged ahead of the vote.
@@ -623,7 +627,12 @@ impl Engine {
         let losses = if parallel.strided {
             targets.iter().map(|&(index, _)| TreeNode { level: 0, index }).zip(losses).collect()
         } else {
-            tree::partials(parallel.own().start, parallel.shares.total(), losses, |a, b| a + b)
+            job_types::tree::partials(
+                parallel.own().start,
+                parallel.shares.total(),
+                losses,
+                |a, b| a + b,
+            )
         };
         Ok(Ballot { step, norms, part: parallel.place.context, losses, max_loss, tokens, consumed })
     }

@@ -3,15 +3,11 @@
 use std::{ops::Range, sync::Arc};
 
 use parking_lot::Mutex;
-use shards::unstable::matrices::direction;
+use shards::{layout::Layout, matrices::direction, optimizer::adamw::Update};
 use tch::Device;
 
 use crate::{
-    device::Flat,
-    layout::Layout,
-    model::Error,
-    optimizer::{Update, rules::Optimizers},
-    params::sharded::Sharded,
+    device::Flat, model::Error, optimizer::rules::Optimizers, params::sharded::Sharded,
     state::Tensors,
 };
 

@@ -3,20 +3,20 @@
 
 use std::path::Path;
 
-use crate::{
-    loopback::mesh,
-    support::{config, dataset, deadline, enter, step, token},
-};
 use dcp::staging::Policy;
 use engine::{
     Config, Digests, Engine,
     config::{Parallel, Parallelism, Sharding},
-    digest::LossChain,
     model::Shape,
 };
-use job_types::Step;
-use layouts::shares::Shares;
+use job_types::{Step, shares::Shares};
+use trajectory::LossChain;
 use transport::collective::{Communicator, Solo};
+
+use crate::{
+    loopback::mesh,
+    support::{config, dataset, deadline, enter, step, token},
+};
 
 /// Trains `steps` steps on `ranks` ranks, saves a checkpoint, and returns its digests.
 pub(crate) fn save(config: &Config, ranks: usize, steps: usize, stage: &Path) -> Digests {

@@ -15,8 +15,7 @@ use std::{
 };
 
 use engine::gradient;
-use job_types::Token;
-use layouts::shares::Shares;
+use job_types::{Token, shares::Shares};
 use tch::{Kind, Tensor};
 use transport::collective::{Communicator, Dtype, Error, Job, Partition, Reduce, View, ViewMut};
 

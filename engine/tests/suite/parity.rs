@@ -10,21 +10,24 @@ use std::{
     process::Command,
 };
 
+use datasets::TokenFile;
 use engine::{
-    Config, Digests, Engine, StateChecksums, StepReport,
+    Config, Digests, Engine, StepReport,
     config::{LrScheduler, Optimizer, Parallel},
-    data::{
-        TokenFile,
-        batch::{Batches, Sizes},
-    },
-    layout::Declaration,
+    data::batch::{Batches, Sizes},
+    final_digests,
     model::{Boundary, Chain, MicroBatch, Recompute, Shape, registry},
-    optimizer::{AdamW, Schedule, Update, schedule::Options},
-    tree::Counter,
-    unstable::{PartialHash, Request, final_digests, policy::Context},
+    optimizer::{Schedule, schedule::Options},
 };
-use job_types::{Step, tokens::TRAIN_FILE};
+use job_types::{Step, tokens::TRAIN_FILE, tree::Counter};
+use layouts::model::Declaration;
 use serde::Deserialize;
+use shards::{
+    checksum::StateChecksums,
+    final_digests::{PartialHash, Request},
+    optimizer::adamw::{AdamW, Update},
+    policy::Context,
+};
 use tch::{Kind, Tensor};
 use transport::collective::{Communicator, Solo};
 

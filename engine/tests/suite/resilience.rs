@@ -5,7 +5,7 @@ use std::{path::Path, sync::Mutex};
 use engine::{
     Config, Engine,
     config::{Dtype, Parallel, PipelineSchedule, Sharding},
-    unstable::flip_gradient_bits,
+    flip_gradient_bits,
 };
 use job_types::{
     NodeId, Step,
@@ -18,7 +18,7 @@ use layouts::{
 };
 use shards::{
     Checked,
-    unstable::policy::{self, Context, Protection, Rank, Status},
+    policy::{Context, Protection, Rank, Status},
 };
 use transport::collective::Communicator;
 
@@ -274,7 +274,7 @@ fn blame_1_ranks_of_several_nodes_that_do_not_repeat_their_bits_are_not_outvoted
             train(engine, comm, Step(1));
             flip_gradient_bits(engine, flipping.contains(&comm.rank()));
             let mut cx = Context { comm, abort: &|| false, deadline: deadline() };
-            policy::check_integrity(&mut FlipsOnce(engine), &mut cx).unwrap_err();
+            shards::policy::check_integrity(&mut FlipsOnce(engine), &mut cx).unwrap_err();
             assert_eq!(engine.health().corruption.unwrap().mismatch, expected);
         });
     }

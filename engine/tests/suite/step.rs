@@ -6,8 +6,7 @@ use engine::{
     Config, Engine, Error,
     config::{Dtype, Reshard, Sharding},
 };
-use job_types::Step;
-use layouts::shares::Shares;
+use job_types::{Step, shares::Shares};
 use transport::collective::{Communicator, Solo};
 
 use crate::{

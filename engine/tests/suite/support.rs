@@ -14,9 +14,9 @@ use engine::{
 };
 use job_types::{
     Era, Generation, JobId, Token,
+    shares::Shares,
     tokens::{Header, TRAIN_FILE, VALIDATION_FILE, Width},
 };
-use layouts::shares::Shares;
 use sha2::{Digest, Sha256};
 use transport::collective::Communicator;
 

@@ -8,8 +8,8 @@ use engine::{
 use job_types::{
     Step,
     shard::{Shard, Source},
+    shares::Shares,
 };
-use layouts::shares::Shares;
 use transport::collective::{Communicator, Solo};
 
 use crate::{

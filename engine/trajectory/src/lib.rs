@@ -7,11 +7,11 @@ pub mod norms;
 pub mod permutation;
 mod relay;
 pub mod spikes;
-#[doc(hidden)]
-pub mod unstable;
 pub mod vote;
 
+pub use count::{Count, Hasher};
 pub use loss_chain::{LossChain, ParseChainError};
+pub use relay::Relay;
 
 /// What gradients of norm `norm` are multiplied by so that it becomes at most
 /// `max_norm`: PyTorch's `clip_grad_norm_`, in f32. An infinite `max_norm`

@@ -7,8 +7,8 @@
 
 use std::ops::Add;
 
-use job_types::codec;
-use layouts::{
+use job_types::{
+    codec,
     shares::{TreeNode, cover},
     tree::Counter,
 };
@@ -60,7 +60,7 @@ pub(crate) fn join<T: Add<Output = T>>(
 
 #[cfg(test)]
 mod tests {
-    use layouts::tree::{self, combine, partials};
+    use job_types::tree::{self, combine, partials};
     use proptest::prelude::*;
 
     use super::*;

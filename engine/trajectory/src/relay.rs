@@ -99,7 +99,7 @@ impl Relay {
 
 #[cfg(test)]
 mod tests {
-    use layouts::{shares::TreeNode, tree::partials};
+    use job_types::{shares::TreeNode, tree::partials};
     use proptest::prelude::*;
     use sha2::{Digest, Sha256};
 

@@ -4,6 +4,13 @@
 //! high steps make an explosion. The monitor is training state, and a pure function of the steps'
 //! results ([`Verdict`]) so far (TRAJ-1).
 
+/// Attributes the history to `data`, unless it was saved with the identity of its data.
+pub fn assume_data(monitor: &mut LossMonitor, data: u64) {
+    if monitor.data == 0 {
+        monitor.data = data;
+    }
+}
+
 #[cfg(test)]
 mod error_rates;
 mod history;
@@ -24,7 +31,6 @@ const CERTAIN_TREND: f64 = 4.5;
 
 /// What to look for. The default is nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Policy {
     /// Skips a step whose loss or gradient norm is this many standard deviations above the mean of
     /// the `window` steps before it, as OLMo-core's `SkipStepOptimizer` does.
@@ -186,7 +192,6 @@ mod tests {
     use job_types::Step;
 
     use super::*;
-    use crate::unstable::assume_data;
 
     /// The skipped steps, and the first step and the explosion of the last rise. The monitor goes
     /// through a checkpoint after every step.

@@ -2,8 +2,8 @@
 //! and the gradient norm. The [`Verdict`] has the totals. It is a pure function of all ballots, so
 //! every rank reaches the same one, on any mesh (TRAJ-1).
 
-use job_types::{Step, codec};
-use layouts::{
+use job_types::{
+    Step, codec,
     shares::TreeNode,
     tree::{self, combine},
 };

@@ -16,7 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::{Era, Generation, JobId, Token, shares::Shares};
+use job_types::{Era, Generation, JobId, Token, shares::Shares};
 use transport::collective::{AbortHandle, Communicator, Listener, MeshSpec, View, ViewMut, tree};
 
 const MICRO_BATCHES: u32 = 10;

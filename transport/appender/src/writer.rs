@@ -32,7 +32,6 @@ impl BackgroundWriter {
 
     /// The bytes that were dropped or are still queued because the destination has blocked. It is
     /// 0 for one that fails, as a closed pipe does.
-    #[doc(hidden)]
     #[must_use]
     pub fn unread_bytes(&self) -> usize {
         self.0.flush();

@@ -8,7 +8,6 @@ use crate::{Step, WorkerId, divergence::Divergence};
 
 /// A run of steps with a high loss. It is an explosion once it has lasted.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Rise {
     /// The first step with a high loss.
     pub first: Step,

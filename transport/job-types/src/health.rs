@@ -10,7 +10,6 @@ use crate::{
 
 /// One worker's findings. The default says nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Health {
     /// Every shard that it holds of its current step: its own, a peer's, and those of an
     /// unfinished transfer.

@@ -4,7 +4,6 @@ use std::str::FromStr;
 
 /// Parameters, chosen by name, with their own settings.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct ParamGroup {
     /// A whole parameter name, in which `*` stands for any text.
     pub pattern: String,
@@ -18,7 +17,6 @@ pub struct ParamGroup {
 
 /// The settings of `torch.optim.Muon`. Its weight decay is the optimizer's.
 #[derive(Clone, Copy, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct MuonOptions {
     /// The peak learning rate, if it differs from that of the other parameters.
     pub lr: Option<f64>,

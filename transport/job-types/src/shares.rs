@@ -43,7 +43,6 @@ impl Shares {
     }
 
     /// Attaches the shard degree that the leader has chosen: see `Parallel::chosen`.
-    #[doc(hidden)]
     pub fn set_shards(&mut self, shards: Option<u32>) {
         self.shards = shards;
     }

@@ -68,29 +68,19 @@ pub use flight_recorder::{Record, Recorder, State, blocked};
 pub use host::{
     bootstrap::listener::{Listener, ListenerStats, ListenerWatch, MeshSpec},
     mesh::HostMesh,
+    peer_watch::PeerWatch,
     route::Rehearsal,
     sparse::Topology,
 };
 pub use nccl::{
-    CopyGuard, CopyStream, DeviceAllocator, DeviceBlock, Gpu, GpuProperties, Libraries, Module,
-    NCCL_ENVIRONMENT, NcclMesh, Pinned,
+    CopyGuard, CopyStream, DeviceAllocator, DeviceBlock, FirstTransfer, Gpu, GpuFault,
+    GpuProperties, Libraries, Module, NCCL_ENVIRONMENT, NcclMesh, Pair, Pinned, SetupTimes,
+    driver_error, driver_version, is_remote_error, nccl_defaults, nccl_interface,
+    nccl_start_advice, wrong_reduction_kernel,
 };
 pub use overlap::Overlapped;
 pub use reduce::tree;
 pub use solo::Solo;
-
-/// For the other crates of this workspace. It may change in any release.
-#[doc(hidden)]
-pub mod unstable {
-    pub use super::{
-        host::peer_watch::PeerWatch,
-        nccl::{
-            FirstTransfer, GpuFault, Pair, SetupTimes, driver_error, driver_version,
-            is_remote_error, nccl_defaults, nccl_interface, nccl_start_advice,
-            wrong_reduction_kernel,
-        },
-    };
-}
 
 #[cfg(target_endian = "big")]
 compile_error!("tensors travel as they lie in memory, in little-endian order");

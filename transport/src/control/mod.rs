@@ -43,15 +43,12 @@ pub use endpoint::{BindError, Control, Options, PeerCheck, SendError};
 pub use event::{DownReason, LinkEvent, LinkEvents, Peer};
 pub use hello::{MAX_OPAQUE, PROTOCOL};
 pub use identity::Identity;
-pub use join::{JoinAsk, JoinError, JoinGate, JoinRequest, Joined, MAX_REQUEST, MAX_WELCOME};
+pub use join::{
+    CLIENT_NAME, JoinAsk, JoinError, JoinGate, JoinRequest, Joined, MAX_REQUEST, MAX_WELCOME,
+};
 pub use knock::KNOCK;
 pub use lane::Lane;
 pub use link::LinkError;
+pub use tcp::probe;
 pub use token::{JoinToken, MIN_SECRET, TokenError};
 pub use turned::TurnedAway;
-
-/// For the other crates of this workspace. It may change in any release.
-#[doc(hidden)]
-pub mod unstable {
-    pub use super::{join::CLIENT_NAME, tcp::probe};
-}

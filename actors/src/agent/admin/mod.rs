@@ -12,7 +12,8 @@ use std::{
     time::Duration,
 };
 
-use job::{NodeId, health::NodeHealth, plan::Timestamp, unstable::JobState};
+use job::{plan::Timestamp, state::JobState};
+use job_types::{NodeId, health::NodeHealth};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
@@ -24,7 +25,6 @@ use tokio::{
 /// What a person asks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "ask", rename_all = "snake_case")]
-#[allow(missing_docs, reason = "only reachable through `unstable`")]
 pub enum Request {
     Status,
     Drain { node: NodeId },

@@ -11,10 +11,10 @@ use std::{
 };
 
 use dcp::Folder;
-use job::{NodeId, StoreId};
+use job_types::{NodeId, StoreId};
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinSet, spawn_blocking};
-use transport::control::{Control, JoinAsk, JoinError, JoinToken, Options, unstable::CLIENT_NAME};
+use transport::control::{CLIENT_NAME, Control, JoinAsk, JoinError, JoinToken, Options};
 
 use super::{Request, Response};
 use crate::{
@@ -122,7 +122,7 @@ impl Client {
         Self { address, token: self.token.clone() }
     }
 
-    pub(crate) async fn ask(&self, request: &Request) -> Result<Response, String> {
+    pub async fn ask(&self, request: &Request) -> Result<Response, String> {
         let bytes = self.send(&Query::Admin(request.clone())).await.map_err(text)?;
         serde_json::from_slice(&bytes)
             .map_err(|_| format!("the agent at {} runs another version of elastic", self.address))

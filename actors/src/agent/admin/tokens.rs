@@ -6,7 +6,7 @@ use std::sync::Arc;
 use job::{
     admission::{MOST_TOKENS, TokenChange, TokenRecord},
     plan::Timestamp,
-    unstable::JobState,
+    state::JobState,
 };
 use tokio::sync::mpsc;
 use transport::control::{Authority, Control, JoinAsk, JoinGate, JoinToken};

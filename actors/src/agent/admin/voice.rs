@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use job::{
-    NodeId,
-    unstable::{JobState, record::Overview},
-};
+use job::{overview::Overview, state::JobState};
+use job_types::NodeId;
 use tokio::sync::oneshot;
 
 use super::{Request, Response, Status, WorkerStatus, tokens::Gatekeeper};
@@ -97,7 +95,7 @@ fn stop(agent: &AgentCore) -> String {
         "It saves a checkpoint first, if the remaining nodes hold the whole state";
     let job = agent.job();
     if job.phase == job::state::Phase::Stopping
-        && job.stop_cause() == Some(job::unstable::record::StopCause::Preemption)
+        && job.stop_cause() == Some(job::state::StopCause::Preemption)
     {
         return "the job is already saving, because all nodes were preempted. It will want new \
                 nodes, unless you run `elastic stop --hold`"
@@ -137,7 +135,7 @@ fn evict(agent: &AgentCore, nodes: &[NodeId]) -> Result<String, String> {
         _ if job.nodes.is_empty() => Ok(format!(
             "told the reachable nodes that {node} is dead; this node is new, and cannot check the name"
         )),
-        _ if job::unstable::era::counts_on(job, node) => {
+        _ if job::era::counts_on(job, node) => {
             Ok(format!("the job no longer waits for node {node}"))
         }
         _ => Ok(format!("the job is not waiting for a node named {node}")),

@@ -3,10 +3,10 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use job::{
-    Era, Step, StoreId,
-    leader::Moment,
-    unstable::{Inheritance, JobSettings, era::Survivor, hosts::MachineId, quorum::Quorum},
+    era::Survivor, hosts::MachineId, leader::Moment, quorum::Quorum, settings::JobSettings,
+    state::Inheritance,
 };
+use job_types::{Era, Step, StoreId};
 
 use super::{
     Context, Leadership, Workers, io::Setup, requests::Requests, shutdown::Shutdown, stall,

@@ -7,11 +7,8 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use job::{
-    Step,
-    state::Phase,
-    unstable::{JobState, backoff},
-};
+use job::state::{JobState, Phase};
+use job_types::{Step, backoff};
 
 use super::{AgentCore, io::Effect, status::Leader};
 use crate::agent::{

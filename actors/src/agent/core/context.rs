@@ -8,15 +8,15 @@ use std::{
 };
 
 use job::{
-    NodeId, Step, StoreId, WorkerId,
     leader::Moment,
     plan::WorkerRef,
+    quorum::{Host, prober::Prober},
+    settings::JobSettings,
+    state::{JobState, Node},
     timeouts::Timeouts,
-    unstable::{
-        AgentMessage, Command, JobSettings, JobState, Node, ToWorker,
-        quorum::{Host, Prober},
-    },
+    vocabulary::{AgentMessage, Command, ToWorker},
 };
+use job_types::{NodeId, Step, StoreId, WorkerId};
 
 use super::{
     io::{Effect, RaftCall},

@@ -5,10 +5,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use job::{
-    NodeId,
-    unstable::{JobState, era},
-};
+use job::state::JobState;
+use job_types::NodeId;
 
 /// When each node was declared dead.
 #[derive(Debug, Default)]
@@ -28,7 +26,7 @@ impl DeclaredDead {
     pub(super) fn prune(&mut self, job: &JobState, cutoff: Duration) {
         self.0.retain(|node, at| {
             let is_wrong = *at < cutoff && job.nodes.get(node).is_some_and(|node| node.is_live());
-            era::counts_on(job, node) && !is_wrong
+            job::era::counts_on(job, node) && !is_wrong
         });
     }
 }

@@ -1,10 +1,8 @@
 //! Builds and sends the heartbeat, which carries this node's state to the leader. A heartbeat goes
 //! out in each tick, and at once after urgent news. The leader's answer renews the lease (LS-1).
 
-use job::{
-    Era, Step,
-    unstable::{Heartbeat, Inheritance},
-};
+use job::{state::Inheritance, vocabulary::Heartbeat};
+use job_types::{Era, Step};
 
 use super::{AgentCore, Identity, leader::announcements};
 use crate::clock::micros;

@@ -4,12 +4,12 @@
 use std::{sync::Arc, time::Duration};
 
 use job::{
-    StoreId, WorkerId,
     leader::Moment,
     reforming::Begun,
     supervised::Urgency,
-    unstable::{AgentMessage, Event, FromWorker, ToWorker},
+    vocabulary::{AgentMessage, Event, FromWorker, ToWorker},
 };
+use job_types::{StoreId, WorkerId};
 
 use super::{
     AgentCore, Leadership,

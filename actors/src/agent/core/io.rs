@@ -3,17 +3,18 @@
 use std::{pin::Pin, sync::Arc};
 
 use job::{
-    Era, NodeId, Step, StoreId, WorkerId,
     leader::Beat,
     reforming::Begun,
     replicated::StateMachine,
     report::Progress,
+    state::JobState,
     stored::Entry,
     timeouts::Timeouts,
-    unstable::Broken,
-    unstable::{AgentMessage, Event, FromWorker, JobState, ToWorker, cost::Search},
+    vocabulary::{AgentMessage, Broken, Event, FromWorker, ToWorker},
     voters::Change,
 };
+use job_types::{Era, NodeId, Step, StoreId, WorkerId};
+use layouts::cost::Search;
 
 use super::{Identity, notice::Notice};
 use crate::{

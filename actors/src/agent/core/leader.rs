@@ -10,17 +10,17 @@ mod commits;
 use std::time::Duration;
 
 use job::{
-    NodeId, Step, StoreId,
+    deadlines::Deadline,
+    hosts::HostChange,
     incident::LastStep,
-    leader::Members,
+    leader::{Arrival, Leader, Members, Receipt},
     plan::Timestamp,
     planner::{self, Limits},
+    state::Node,
     storage::StorageError,
-    unstable::{
-        AgentMessage, Arrival, Command, Deadline, Event, Heartbeat, Leader, Node, Receipt,
-        hosts::HostChange,
-    },
+    vocabulary::{AgentMessage, Command, Event, Heartbeat},
 };
+use job_types::{NodeId, Step, StoreId};
 
 use super::{
     Context,

@@ -6,12 +6,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use job::{
-    Era, Generation, Step, StoreId,
+    deadlines::Deadline,
     plan::{Plan, Purpose},
     report::{Progress, ResumeTiming},
     state::{Phase, Standing},
-    unstable::Deadline,
 };
+use job_types::{Era, Generation, Step, StoreId};
 
 use super::{Context, Workers};
 

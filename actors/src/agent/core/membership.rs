@@ -3,8 +3,7 @@
 
 use job::{
     failure::FailureKind,
-    state::{Phase, Standing},
-    unstable::{Node, record::StopCause},
+    state::{Node, Phase, Standing, StopCause},
 };
 
 use super::{AgentCore, io::Effect, notice::Notice};

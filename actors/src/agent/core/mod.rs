@@ -2,7 +2,7 @@
 //!
 //! A *driver*, the `NodeAgent` actor or the simulator, delivers the inputs and performs the
 //! effects. On each tick and each Raft commit, the core compares what is with what should be, so a
-//! lost message only causes a delay. This module is public for the simulator only.
+//! lost message only causes a delay.
 //!
 //! Read `io` (inputs and effects), `agent` (the state), `context` (the state that all parts share)
 //! and `inputs` (the entry point) first. The other files follow the life of an agent:
@@ -26,13 +26,13 @@
 //! Labels such as LS-1 name the rules in `docs/internals/protocol.md`.
 
 pub(crate) mod agent;
-pub(crate) mod backlog;
+pub mod backlog;
 mod context;
 mod declared_dead;
-pub(crate) mod duration;
+pub mod duration;
 mod heartbeat;
 mod inputs;
-pub(crate) mod io;
+pub mod io;
 mod leader;
 mod leaving;
 mod membership;
@@ -41,8 +41,8 @@ mod prober;
 mod quorum;
 mod requests;
 mod shutdown;
-pub(crate) mod stall;
-pub(crate) mod status;
+pub mod stall;
+pub mod status;
 mod storage_errors;
 mod timekeeper;
 mod timeout_scale;
@@ -51,7 +51,7 @@ mod workers;
 mod write_ahead;
 mod writes;
 
-pub(crate) use agent::AgentCore;
+pub use agent::AgentCore;
 use context::Context;
 pub use context::Identity;
 pub use io::{RaftCall, RaftFuture, RaftResult};

@@ -2,15 +2,11 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use job::{
-    Step,
-    report::Progress,
-    unstable::{Event, JobState},
-};
+use job::{report::Progress, state::JobState, vocabulary::Event};
+use job_types::Step;
 
 /// Something for the console, the trackers or the webhook.
 #[derive(Clone, Debug)]
-#[allow(missing_docs, reason = "only reachable through `unstable`")]
 pub enum Notice {
     /// This node has created the job. Other nodes join at `address` with `token`.
     Founded {
@@ -29,7 +25,7 @@ pub enum Notice {
     Stepped {
         progress: Progress,
         state: Arc<JobState>,
-        forecast: job::unstable::record::Forecast,
+        forecast: job::validations::Forecast,
     },
     /// A validation of rank 0 on this node.
     Validated {

@@ -7,9 +7,10 @@
 use std::time::Duration;
 
 use job::{
+    access::{self, ProbeTime},
+    deadlines::Deadline,
     plan::Purpose,
     state::Phase,
-    unstable::{Deadline, ProbeTime, storage_patience},
 };
 
 use super::{AgentCore, Context, io::Effect};
@@ -27,7 +28,7 @@ impl AgentCore {
             return self.record_probe(self.cx.now(), Some(ProbeError::Failed(why)));
         }
         if let Some(began) = self.cx.prober.running {
-            let limit = storage_patience(self.cx.timeouts.step);
+            let limit = access::patience(self.cx.timeouts.step);
             if self.cx.since(began) > limit {
                 let why =
                     format!("the checkpoint folder has not answered for {} s", limit.as_secs());

@@ -7,16 +7,14 @@
 use std::sync::Arc;
 
 use job::{
-    NodeId,
+    era::Survivor,
     leader::Beat,
+    quorum::{Action, Exit, Host, Quorum, outage::Circumstances},
     reforming::{Begun, Pulse},
-    state::{Phase, Standing},
-    unstable::{
-        AgentMessage, Node, ToWorker,
-        era::{self, Survivor},
-        quorum::{Action, Circumstances, Exit, Host, Quorum},
-    },
+    state::{Node, Phase, Standing},
+    vocabulary::{AgentMessage, ToWorker},
 };
+use job_types::NodeId;
 
 use super::{AgentCore, io::Effect};
 use crate::{
@@ -175,7 +173,7 @@ impl AgentCore {
                 cx.warn(format!("quorum lost: starting era {era} with {names}"));
                 let step = self.last_step().map(|last| last.step);
                 let mut previous = self.job_at(self.last_step());
-                era::prepare_inherited_state(&mut previous, &verdict, waited, step);
+                job::era::prepare_inherited_state(&mut previous, &verdict, waited, step);
                 let previous = Arc::new(previous);
                 let members = verdict.members;
                 self.cx.emit(Effect::BeginEra(NewEra { era, members, last_pulse, previous }));

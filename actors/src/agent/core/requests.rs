@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use job::{
-    Incarnation, NodeId,
     admission::TokenChange,
-    state::Standing,
-    unstable::{AgentMessage, JobState},
+    state::{JobState, Standing},
+    vocabulary::AgentMessage,
 };
+use job_types::{Incarnation, NodeId};
 
 use super::{Context, io::Effect};
 

@@ -8,14 +8,14 @@ use std::{sync::Arc, time::Duration};
 
 use job::{
     failure::FailureKind,
-    state::Phase,
-    unstable::{Node, ToWorker},
+    state::{Node, Phase},
+    vocabulary::ToWorker,
 };
 
 use super::{Context, Workers, io::Effect, leaving::LeaveDeadline, notice::Notice};
-use crate::{
-    agent::ending::{Ended, Outcome},
-    unstable::UNKNOWN_DEADLINE,
+use crate::agent::{
+    UNKNOWN_DEADLINE,
+    ending::{Ended, Outcome},
 };
 
 #[derive(Default)]

@@ -7,13 +7,10 @@
 use std::time::Duration;
 
 use job::{
-    Era, Generation, Step,
-    activity::Phase,
-    incident::LastStep,
-    plan::Timestamp,
-    timeouts::Timeouts,
-    unstable::{AgentMessage, Deadline},
+    activity::Phase, deadlines::Deadline, incident::LastStep, plan::Timestamp, timeouts::Timeouts,
+    vocabulary::AgentMessage,
 };
+use job_types::{Era, Generation, Step};
 
 use super::{
     AgentCore, Context, duration::format_duration, io::Effect, notice::Notice, status::Leader,

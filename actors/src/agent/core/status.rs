@@ -3,13 +3,14 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use job::{
-    NodeId,
     incident::LastStep,
+    overview::Condition,
     plan::Timestamp,
     report::WorkerReport,
+    state::{JobState, Node, Standby},
     storage::StorageError,
-    unstable::{JobState, Node, Standby, record::Condition},
 };
+use job_types::NodeId;
 
 use super::{AgentCore, Identity, shutdown};
 use crate::control_group::Status;
@@ -151,11 +152,11 @@ impl AgentCore {
     }
 
     /// The newest save that is being written. Only the leader knows of other nodes' ranks.
-    pub(crate) fn upload(&self) -> Option<job::unstable::UploadPace> {
+    pub(crate) fn upload(&self) -> Option<job::vocabulary::UploadPace> {
         let own = self.workers.upload_paces(&self.cx);
         let beats = self.leadership.iter().flat_map(|it| it.planner.view().heartbeats());
         let ranks = beats.flat_map(|(_, beat)| &beat.upload_paces).chain(&own);
-        job::unstable::UploadPace::of_saves(ranks).into_values().rfind(|pace| pace.is_running)
+        job::vocabulary::UploadPace::of_saves(ranks).into_values().rfind(|pace| pace.is_running)
     }
 
     /// Whether this node writes the job's record: the leader, or without a quorum one survivor.
@@ -201,7 +202,7 @@ impl AgentCore {
         }
     }
 
-    pub(crate) fn health(&self) -> job::health::NodeHealth {
+    pub(crate) fn health(&self) -> job_types::health::NodeHealth {
         self.workers.health()
     }
 

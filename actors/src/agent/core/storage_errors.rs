@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use job::{Step, storage::StorageError};
+use job::storage::StorageError;
+use job_types::Step;
 
 use super::Context;
 

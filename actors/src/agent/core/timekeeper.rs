@@ -4,15 +4,17 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use job::{
-    Step, StoreId,
     clock::JobClock,
+    curve::{Curve, Point},
     incident::{History, LastStep},
     leader::Moment,
-    unstable::{
-        AgentMessage, Command, Heartbeat, JobState,
-        record::{Curve, Forecast, NodeTime, Observation, Overview, Point, Score, Validations},
-    },
+    node_time::NodeTime,
+    overview::{Observation, Overview},
+    state::JobState,
+    validations::{Forecast, Score, Validations},
+    vocabulary::{AgentMessage, Command, Heartbeat},
 };
+use job_types::{Step, StoreId};
 
 use super::{
     AgentCore, Context,

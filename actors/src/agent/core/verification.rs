@@ -11,11 +11,8 @@ use std::{
 };
 
 use dcp::FileDigest;
-use job::{
-    Generation, Step, StoreId, codec,
-    state::CheckpointRecord,
-    unstable::{AgentMessage, Leader},
-};
+use job::{leader::Leader, state::CheckpointRecord, vocabulary::AgentMessage};
+use job_types::{Generation, Step, StoreId, codec};
 
 use super::{Context, io::Effect};
 use crate::agent::folder::{checkpoints::Doubt, storage::Task};

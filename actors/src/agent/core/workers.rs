@@ -15,22 +15,19 @@ mod watchdog;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use job::unstable::{gpus::NCCL_SLOW, links::is_one_machine};
 use job::{
-    Generation, Step, WorkerId,
     activity::{Activity, Phase},
+    deadlines::Deadline,
     failure::FailureKind,
-    health::NodeHealth,
+    gpu_reports::NCCL_SLOW,
+    measurements::{Meter, Shortage},
+    probe::{Diagnosis, is_one_machine},
     report::{WorkerReport, WorkerState},
-    supervised::{Lost, Supervised, Urgency},
-    unstable::{
-        AgentMessage, Deadline, FinalChecksums, FromWorker, ToWorker,
-        cost::{Meter, Shortage},
-        links::Diagnosis,
-        supervised::{catch_up, prune_lost},
-    },
+    supervised::{Lost, Supervised, Urgency, catch_up, prune_lost},
+    vocabulary::{AgentMessage, FinalChecksums, FromWorker, ToWorker},
 };
-use transport::collective::unstable::nccl_start_advice;
+use job_types::{Generation, Step, WorkerId, health::NodeHealth};
+use transport::collective::nccl_start_advice;
 
 use super::{
     Context,
@@ -127,7 +124,7 @@ impl Workers {
     }
 
     /// The latest step that a worker has made in the newest sealed generation.
-    pub(super) fn latest_step(&self, job: &job::unstable::JobState) -> Option<Step> {
+    pub(super) fn latest_step(&self, job: &job::state::JobState) -> Option<Step> {
         let seal = job.chain.last().filter(|seal| seal.era == job.era)?;
         let progress = self.running.values().filter_map(|worker| worker.supervised.report.progress);
         let current = progress.filter(|progress| progress.generation == seal.generation);
@@ -222,7 +219,9 @@ impl Workers {
     }
 
     /// The live workers, each with the shards that it reports.
-    pub(super) fn holdings(&self) -> impl Iterator<Item = (&WorkerReport, &[job::plan::Shard])> {
+    pub(super) fn holdings(
+        &self,
+    ) -> impl Iterator<Item = (&WorkerReport, &[job_types::shard::Shard])> {
         self.running.values().filter(|worker| worker.may_hold_state()).map(|worker| {
             let shards = worker.findings.health.as_ref().map(|health| health.shards.as_slice());
             (&worker.supervised.report, shards.unwrap_or_default())
@@ -230,7 +229,7 @@ impl Workers {
     }
 
     /// The workers whose loss is unusually high (DIV-2).
-    pub(super) fn rises(&self) -> job::explosion::NodeRises {
+    pub(super) fn rises(&self) -> job_types::explosion::NodeRises {
         self.running.iter().filter_map(|(id, worker)| Some((*id, worker.findings.rise?))).collect()
     }
 
@@ -494,7 +493,7 @@ impl Backoff {
     fn after(&mut self, life: Duration) -> Duration {
         self.short_lives = if life < Self::LONG_LIFE { self.short_lives + 1 } else { 0 };
         let Some(retry) = self.short_lives.checked_sub(3) else { return Duration::ZERO };
-        job::unstable::backoff(Duration::from_millis(250), Self::LONGEST_PAUSE, retry)
+        job_types::backoff(Duration::from_millis(250), Self::LONGEST_PAUSE, retry)
     }
 }
 

@@ -5,10 +5,7 @@
 
 use std::time::Duration;
 
-use job::unstable::{
-    Deadline,
-    era::{self, SealId},
-};
+use job::{deadlines::Deadline, era::SealId};
 
 use super::Context;
 
@@ -23,7 +20,7 @@ pub(super) struct WriteAhead {
 impl Context {
     /// The seal that the next storage heartbeat names.
     pub(super) fn next_seal(&self) -> SealId {
-        era::newest_seal(&self.job).max(self.write_ahead.delayed)
+        job::era::newest_seal(&self.job).max(self.write_ahead.delayed)
     }
 
     /// Whether the newest plan may be sealed now. If not, the next storage heartbeat names it.

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use job::unstable::{Event, ReplicatedJob};
+use job::vocabulary::{Event, ReplicatedJob};
 use ractor::ActorRef;
 use tokio::{
     sync::{

@@ -16,11 +16,11 @@ use std::{
 
 use dcp::Folder;
 use job::{
-    Era, Generation, Step,
     incident::LastStep,
+    overview::{Capacity, Condition},
     plan::Timestamp,
-    unstable::record::{Capacity, Condition},
 };
+use job_types::{Era, Generation, Step};
 use tokio::task::JoinHandle;
 
 use crate::{

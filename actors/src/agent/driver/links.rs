@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use job::{StoreId, codec};
+use job_types::{StoreId, codec};
 use tokio::sync::mpsc;
 use transport::control::{Control, LinkEvent};
 

@@ -1,6 +1,6 @@
 //! The actor that drives the core, and the I/O around it. [`serve::serve`] is the entry point.
 
-pub(crate) mod command_queue;
+pub mod command_queue;
 mod feeders;
 mod history_writer;
 mod host;

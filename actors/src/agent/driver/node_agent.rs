@@ -5,11 +5,13 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use job::{
-    codec,
+    deadlines::Deadline,
     failure::FailureKind,
-    unstable::{Deadline, Event, FromWorker, JobSettings, JobState, PlanCause, ReplicatedJob},
+    settings::JobSettings,
+    state::{JobState, PlanCause},
+    vocabulary::{Event, FromWorker, ReplicatedJob},
 };
-use job_types::place;
+use job_types::{codec, place};
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 use serde_json::json;
 use tokio::{

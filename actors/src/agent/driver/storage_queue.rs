@@ -4,7 +4,8 @@
 use std::{collections::VecDeque, net::SocketAddr, sync::Arc, thread, time::Duration};
 
 use dcp::Folder;
-use job::{NodeId, unstable::BUCKET_INTERVAL};
+use job::deadlines::BUCKET_INTERVAL;
+use job_types::NodeId;
 use parking_lot::Mutex;
 
 use crate::{

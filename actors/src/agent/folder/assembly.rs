@@ -1,7 +1,8 @@
 //! Makes a checkpoint of the shards that the ranks have saved (LG-2).
 
 use dcp::{Folder, ShardIndex, folder::stage_name};
-use job::{Era, Generation, Step, codec, plan::Timestamp, report::ShardSaved, unstable::Command};
+use job::{plan::Timestamp, report::ShardSaved, vocabulary::Command};
+use job_types::{Era, Generation, Step, codec};
 
 use super::ledger::newer_era;
 

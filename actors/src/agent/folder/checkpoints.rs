@@ -10,7 +10,8 @@ use dcp::{
     Folder,
     folder::{Commit, Error as FolderError, Record, stage_name},
 };
-use job::{Era, Generation, Step, codec, state::CheckpointRecord, unstable::JobState};
+use job::state::{CheckpointRecord, JobState};
+use job_types::{Era, Generation, Step, codec};
 
 use super::ledger::{Marks, append_once, append_unless, overtaken};
 
@@ -168,7 +169,7 @@ pub(super) fn count_pending(
     folder: &Folder,
     records: &BTreeMap<Step, CheckpointRecord>,
 ) -> Result<usize, String> {
-    let history = dcp::unstable::known_history(folder).map_err(|error| error.to_string())?;
+    let history = dcp::folder::history::known_history(folder).map_err(|error| error.to_string())?;
     let stages = history.iter().filter_map(|(_, record)| match record {
         Record::Commit(commit) => Some(&commit.stage),
         _ => None,

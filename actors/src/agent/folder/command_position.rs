@@ -10,7 +10,8 @@ use std::{
 };
 
 use dcp::{Folder, folder::Commit};
-use job::{JobId, unstable::JobState};
+use job::state::JobState;
+use job_types::JobId;
 use serde::{Deserialize, Serialize};
 
 use super::{

@@ -7,14 +7,13 @@ use std::{io, path::Path};
 
 use dcp::Folder;
 use job::{
-    JobId,
+    curve::Curve,
     incident::{History, LastStep},
+    overview::Overview,
     plan::Timestamp,
-    unstable::{
-        JobState,
-        record::{Curve, Overview},
-    },
+    state::JobState,
 };
+use job_types::JobId;
 use serde::{Deserialize, Serialize};
 
 use super::sidecar;
@@ -50,7 +49,7 @@ impl Latest {
         self.overview.as_ref().and_then(|overview| overview.node_micros).unwrap_or(0)
     }
 
-    pub(crate) fn validations(&self) -> job::unstable::record::Validations {
+    pub(crate) fn validations(&self) -> job::validations::Validations {
         self.overview.as_ref().map(|overview| overview.validations).unwrap_or_default()
     }
 }

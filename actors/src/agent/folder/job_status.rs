@@ -2,10 +2,10 @@
 
 use dcp::{Folder, folder::Record};
 use job::{
-    Era, Step,
-    state::hex,
-    unstable::{JobState, quorum::StorageHeartbeat},
+    quorum::heartbeat::StorageHeartbeat,
+    state::{JobState, hex},
 };
+use job_types::{Era, Step};
 
 use super::{ledger, restart::End, settings::Settings, storage::SharedFolder};
 

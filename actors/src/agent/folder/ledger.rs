@@ -9,13 +9,13 @@ use dcp::{
     folder::{Commit, Error as FolderError, Genesis, Record, live, newest_era, next_seq},
 };
 use job::{
-    Era, JobId, Step,
     admission::{FOUNDING, MEMBERS, TokenRecord},
     plan::Timestamp,
+    quorum::folder::Sight,
     reforming::Begun,
-    unstable::JobState,
-    unstable::quorum::Sight,
+    state::JobState,
 };
+use job_types::{Era, JobId, Step};
 use transport::control::{Fingerprint, JoinToken};
 
 use super::{checkpoints, settings::Settings};
@@ -283,7 +283,7 @@ pub(super) fn append_unless(
     is_unnecessary: impl Fn(&[(u64, Record)]) -> Result<bool, String>,
 ) -> Result<(), String> {
     // If these records are behind, the append fails.
-    let mut history = dcp::unstable::known_history(folder);
+    let mut history = dcp::folder::history::known_history(folder);
     loop {
         let records = history.map_err(|error| error.to_string())?;
         if is_unnecessary(&records)? {
@@ -403,9 +403,9 @@ pub(super) mod tests {
             min_nodes: 1,
             max_nodes: 1,
             micro_batches: None,
-            total_steps: job::Step(10),
-            sharding: job::spec::Sharding::Replicated,
-            parallel: job::mesh::Parallel::default(),
+            total_steps: job_types::Step(10),
+            sharding: layouts::Sharding::Replicated,
+            parallel: layouts::mesh::Parallel::default(),
             max_failures: 10,
             max_preemptions: 10,
             exact: true,
@@ -501,14 +501,14 @@ pub(super) mod tests {
     #[test]
     fn lg_3_members_enter_the_next_era_without_a_token() {
         let mut old = JobState::found(spec(), Era(0), Timestamp(0));
-        (old.failures_in_a_row, old.furthest) = (3, job::Step(9));
+        (old.failures_in_a_row, old.furthest) = (3, job_types::Step(9));
         old.tokens.clear();
         let next = next_era(&old, Era(1), "another key".into(), Vec::new(), Timestamp(5));
         let open = next.tokens.values().filter(|token| token.is_valid(Timestamp(u64::MAX)));
         let open: Vec<&String> = open.map(|token| &token.secret).collect();
         let known = secrets(&old);
         assert!(!open.is_empty() && open.iter().all(|secret| known.contains(secret)));
-        assert_eq!((next.failures_in_a_row, next.furthest), (3, job::Step(9)));
+        assert_eq!((next.failures_in_a_row, next.furthest), (3, job_types::Step(9)));
     }
 
     #[test]

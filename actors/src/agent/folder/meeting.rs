@@ -19,7 +19,7 @@ use std::{
 };
 
 use dcp::Folder;
-use job::NodeId;
+use job_types::NodeId;
 
 use super::sidecar;
 use crate::clock;

@@ -3,18 +3,18 @@
 
 pub(crate) mod assembly;
 pub mod checkpoints;
-pub(crate) mod command_position;
+pub mod command_position;
 pub(crate) mod history;
-pub(crate) mod job_status;
+pub mod job_status;
 pub mod ledger;
 pub(crate) mod meeting;
-pub(crate) mod new_era;
-pub(crate) mod preparing;
-pub(crate) mod probe;
+pub mod new_era;
+pub mod preparing;
+pub mod probe;
 pub(crate) mod pulse;
-pub(crate) mod record;
-pub(crate) mod restart;
+pub mod record;
+pub mod restart;
 pub(crate) mod settings;
 pub(crate) mod sidecar;
-pub(crate) mod storage;
+pub mod storage;
 pub(crate) mod survivors;

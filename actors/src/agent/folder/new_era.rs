@@ -4,7 +4,8 @@
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
 use dcp::folder::Record;
-use job::{Era, NodeId, plan::Timestamp, reforming::Pulse, unstable::JobState};
+use job::{plan::Timestamp, reforming::Pulse, state::JobState};
+use job_types::{Era, NodeId};
 
 use super::{
     job_status,

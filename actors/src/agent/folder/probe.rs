@@ -3,7 +3,7 @@
 use std::{io::ErrorKind, time::Duration};
 
 use dcp::Folder;
-use job::unstable::{BUCKET_INTERVAL, JobState};
+use job::{deadlines::BUCKET_INTERVAL, state::JobState};
 use parking_lot::Mutex;
 
 use super::{ledger, sidecar};

@@ -7,11 +7,12 @@ use std::{io, time::Duration};
 
 use dcp::Folder;
 use job::{
-    codec,
+    deadlines::{BUCKET_INTERVAL, Deadline},
+    quorum::prober::is_stall,
     reforming::Pulse,
     timeouts::Timeouts,
-    unstable::{BUCKET_INTERVAL, Deadline, quorum::is_stall},
 };
+use job_types::codec;
 
 use super::{probe, sidecar};
 use crate::clock;

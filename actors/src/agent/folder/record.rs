@@ -7,10 +7,11 @@
 
 use dcp::Folder;
 use job::{
-    JobId, Step,
+    curve::Curve,
     incident::History,
-    unstable::record::{Condition, Curve, Overview},
+    overview::{Condition, Overview},
 };
+use job_types::{JobId, Step};
 
 use super::{
     history::{Latest, Shared},
@@ -21,7 +22,6 @@ use crate::clock;
 
 /// What is known of a job without asking a node.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct JobRecord {
     /// The job.
     pub job: JobId,

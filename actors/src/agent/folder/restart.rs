@@ -5,14 +5,13 @@ use dcp::{
     folder::{Commit, Record, live},
 };
 use job::{
-    Era, Step,
-    divergence::Divergence,
     failure::FailureKind,
+    overview::Overview,
     reforming::Pulse,
-    state::{Phase, hex},
+    state::{JobState, Phase, hex},
     timeouts::Timeouts,
-    unstable::{JobState, record::Overview},
 };
+use job_types::{Era, Step, divergence::Divergence};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -25,7 +24,6 @@ use super::{
 
 /// What is known about the job that a node finds in its folders.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Previous {
     /// Its configuration as JSON.
     pub config: String,
@@ -49,7 +47,8 @@ pub fn recorded_config(folder: &Folder) -> Option<serde_json::Value> {
     serde_json::from_str(&previous(folder)?.config).ok()
 }
 
-pub(crate) fn previous(folder: &Folder) -> Option<Previous> {
+#[must_use]
+pub fn previous(folder: &Folder) -> Option<Previous> {
     Some(find(folder, None).ok()??.job)
 }
 
@@ -167,7 +166,7 @@ pub(super) struct End {
     /// The kind of `failure`. Older releases wrote none.
     kind: Option<FailureKind>,
     /// The job's last generation, if `elastic stop` ended the job.
-    pub(super) stopped_in: Option<job::Generation>,
+    pub(super) stopped_in: Option<job_types::Generation>,
     /// The final status, safe here from a former leader's late write. Older releases wrote none.
     pub(super) overview: Option<Overview>,
 }
@@ -202,7 +201,7 @@ impl End {
 }
 
 /// Records that a job has stopped, finished or failed. `boot` is this agent's boot ID.
-pub(crate) fn record_end(shared: &impl SharedFolder, job: &JobState, boot: u64) {
+pub fn record_end(shared: &impl SharedFolder, job: &JobState, boot: u64) {
     let failure = match &job.phase {
         Phase::Running | Phase::Stopping => return,
         Phase::Failed { why, .. } => Some(why.clone()),

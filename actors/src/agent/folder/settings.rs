@@ -4,7 +4,7 @@ use dcp::{
     Folder,
     folder::{Genesis, Record},
 };
-use job::{state::hex, unstable::JobState};
+use job::state::{JobState, hex};
 use serde::{Deserialize, Serialize};
 
 /// The note on the ledger record that creates or restarts a job.

@@ -2,20 +2,18 @@
 //! storage heartbeat. A checkpoint is *assembled* from its ranks' shards, committed by Raft,
 //! *published* in the ledger, and finally *retired* (deleted). A failed save is *discarded*.
 
-#![allow(missing_docs, reason = "only reachable through hidden modules")]
-
 use std::{io, net::SocketAddr, sync::Arc};
 
 use dcp::Folder;
 use job::{
-    Era, Generation, NodeId, Step,
     plan::Timestamp,
+    quorum::folder::Sight,
     reforming::Pulse,
     report::ShardSaved,
-    state::{CheckpointRecord, Phase},
-    unstable::quorum::Sight,
-    unstable::{Command, JobState},
+    state::{CheckpointRecord, JobState, Phase},
+    vocabulary::Command,
 };
+use job_types::{Era, Generation, NodeId, Step};
 
 use super::{
     assembly::{AssemblyError, AssemblyErrorKind, assemble},
@@ -165,7 +163,7 @@ impl Task {
                 let marks = Some(&Marks::of(&job));
                 let published = checkpoints::record_older(folder, &job)
                     .and_then(|()| checkpoints::ensure_published(folder, step, &record, marks));
-                let files = published.map(|commit| job::codec::encode(&commit.files));
+                let files = published.map(|commit| job_types::codec::encode(&commit.files));
                 TaskResult::Leader(LeaderResult::Published(step, Some(files.unwrap_or_default())))
             }
             Self::CheckFiles(step, record) => {

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use job::{replicated::StateMachine, unstable::JobState};
+use job::{replicated::StateMachine, state::JobState};
 use transport::control::Identity;
 
 use crate::{agent::ending::Error, control_group::Founding};

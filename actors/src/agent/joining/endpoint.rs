@@ -2,7 +2,7 @@
 
 use std::{fs, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
-use job::NodeId;
+use job_types::NodeId;
 use tokio::sync::mpsc;
 use transport::control::{BindError, Control, LinkEvents, Options as ControlOptions};
 

@@ -7,12 +7,12 @@ use dcp::{
     folder::{Commit, Error as FolderError, Genesis, Record, next_seq},
 };
 use job::{
-    Era, JobId, Step, StoreId,
     admission::{FOUNDING, MEMBERS},
     reforming::Reforming,
     replicated::StateMachine,
-    unstable::JobState,
+    state::JobState,
 };
+use job_types::{Era, JobId, Step, StoreId};
 use tokio::sync::mpsc;
 use transport::control::{Authority, Identity, JoinToken};
 

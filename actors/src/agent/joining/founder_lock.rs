@@ -10,7 +10,8 @@ use std::{
 };
 
 use dcp::Folder;
-use job::{Era, reforming::Pulse, timeouts::Timeouts};
+use job::{reforming::Pulse, timeouts::Timeouts};
+use job_types::Era;
 
 use crate::agent::{
     ending::Error,

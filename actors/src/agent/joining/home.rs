@@ -14,7 +14,8 @@ use std::{
 };
 
 use dcp::Folder;
-use job::{Era, NodeId, state::Phase, unstable::JobState};
+use job::state::{JobState, Phase};
+use job_types::{Era, NodeId};
 use transport::control::Identity;
 
 use crate::{

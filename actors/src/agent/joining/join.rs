@@ -7,7 +7,8 @@ use std::{
 };
 
 use dcp::Folder;
-use job::{StoreId, codec, unstable::Welcome};
+use job::vocabulary::Welcome;
+use job_types::{StoreId, codec};
 use tokio::task::JoinSet;
 use transport::control::{Control, Fingerprint, JoinError, JoinToken};
 

@@ -3,8 +3,12 @@
 
 use std::time::Duration;
 
-use job::unstable::Deadline;
-use tokio::{sync::mpsc, sync::watch, task::JoinSet, time};
+use job::deadlines::Deadline;
+use tokio::{
+    sync::{mpsc, watch},
+    task::JoinSet,
+    time,
+};
 
 use crate::agent::{core::notice::Notice, options::Options};
 

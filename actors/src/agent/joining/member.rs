@@ -3,11 +3,11 @@
 use std::{collections::HashMap, path::PathBuf, sync::Arc};
 
 use job::{
-    StoreId, codec,
+    state::JobState,
     timeouts::Timeouts,
-    unstable::Welcome,
-    unstable::{Event, JobState, ReplicatedJob},
+    vocabulary::{Event, ReplicatedJob, Welcome},
 };
+use job_types::{StoreId, codec};
 use tokio::sync::{broadcast, mpsc, watch};
 use transport::control::{Authority, Control, JoinAsk, JoinToken, Lane};
 

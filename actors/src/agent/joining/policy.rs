@@ -1,6 +1,7 @@
 //! Decides whether, and with which settings, a node goes on with an existing job (RES-2).
 
-use job::{Step, state::hex, unstable::JobState};
+use job::state::{JobState, hex};
+use job_types::Step;
 
 use crate::agent::{
     ending::Error,

@@ -3,13 +3,13 @@
 use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf, time::Duration};
 
 use job::{
-    NodeId, codec,
     reforming::{Begun, LOST_QUORUM},
     replicated::StateMachine,
+    state::JobState,
     timeouts::Timeouts,
-    unstable::JobState,
-    unstable::Welcome,
+    vocabulary::Welcome,
 };
+use job_types::{NodeId, codec};
 use tokio::task::JoinSet;
 use transport::control::{Authority, Control, Identity, JoinError, JoinToken};
 
@@ -90,7 +90,7 @@ pub(crate) struct Ask {
     home: PathBuf,
     tokens: Vec<String>,
     node: NodeId,
-    job: job::JobId,
+    job: job_types::JobId,
     digest: [u8; 32],
     timeouts: Timeouts,
 }

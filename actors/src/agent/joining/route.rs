@@ -4,10 +4,12 @@ use std::{fs, path::Path, time::Duration};
 
 use dcp::Folder;
 use job::{
-    Era, StoreId,
-    state::Phase,
-    unstable::{DEFAULT_MAX_NODES, Deadline, JobState, era::Claim},
+    deadlines::Deadline,
+    era::Claim,
+    settings::DEFAULT_MAX_NODES,
+    state::{JobState, Phase},
 };
+use job_types::{Era, StoreId};
 use tokio::{sync::mpsc, time};
 use transport::control::JoinToken;
 

@@ -4,7 +4,8 @@ pub(crate) mod discovery;
 
 use std::{net::SocketAddr, path::PathBuf};
 
-use job::{NodeId, spec::JobSpec, timeouts::Timeouts};
+use job::{spec::JobSpec, timeouts::Timeouts};
+use job_types::NodeId;
 
 use discovery::Script;
 
@@ -81,11 +82,11 @@ pub struct Proposal {
     /// See [`JobSpec`].
     pub micro_batches: Option<u32>,
     /// See [`JobSpec`].
-    pub total_steps: job::Step,
+    pub total_steps: job_types::Step,
     /// See [`JobSpec`].
-    pub sharding: job::spec::Sharding,
+    pub sharding: layouts::Sharding,
     /// See [`JobSpec`].
-    pub parallel: job::mesh::Parallel,
+    pub parallel: layouts::mesh::Parallel,
     /// See [`JobSpec`].
     pub max_failures: u32,
     /// See [`JobSpec`].
@@ -101,7 +102,7 @@ pub struct Proposal {
 }
 
 impl Proposal {
-    pub(crate) fn spec(&self, job: job::JobId, authority: String, secret: String) -> JobSpec {
+    pub(crate) fn spec(&self, job: job_types::JobId, authority: String, secret: String) -> JobSpec {
         JobSpec {
             job,
             config: self.config.clone(),

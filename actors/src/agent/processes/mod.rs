@@ -1,7 +1,7 @@
 //! Starts this node's workers after a health check, and tracks their `WorkerProcess` actors.
 
-pub(crate) mod health;
-pub(crate) mod oom;
+pub mod health;
+pub mod oom;
 mod spawner;
 pub(crate) mod supervisor;
 pub(crate) mod worker_process;
@@ -9,11 +9,12 @@ pub(crate) mod worker_process;
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use job::{
-    WorkerId,
     failure::FailureKind,
+    settings::JobSettings,
     spec::JobSpec,
-    unstable::{FromWorker, JobSettings, ToWorker},
+    vocabulary::{FromWorker, ToWorker},
 };
+use job_types::WorkerId;
 use ractor::ActorId;
 
 use crate::agent::{

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use job::WorkerId;
+use job_types::WorkerId;
 use ractor::{ActorCell, ActorId, ActorRef, SupervisionEvent};
 
 use super::worker_process::Handle;

@@ -11,10 +11,8 @@ use std::{
     sync::{Arc, mpsc::SyncSender},
 };
 
-use job::{
-    WorkerId,
-    unstable::{FromWorker, ToWorker},
-};
+use job::vocabulary::{FromWorker, ToWorker};
+use job_types::WorkerId;
 use parking_lot::Mutex;
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef};
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};

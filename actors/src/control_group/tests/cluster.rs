@@ -7,7 +7,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::{JobId, replicated::StateMachine, voters::Change};
+use job::{replicated::StateMachine, voters::Change};
+use job_types::JobId;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
@@ -29,10 +30,10 @@ impl StateMachine for Journal {
         vec![command]
     }
     fn snapshot(&self) -> Vec<u8> {
-        job::codec::encode(&self.0)
+        job_types::codec::encode(&self.0)
     }
     fn restore(bytes: &[u8]) -> Result<Self, String> {
-        job::codec::decode(bytes).map(Self).map_err(|e| e.to_string())
+        job_types::codec::decode(bytes).map(Self).map_err(|e| e.to_string())
     }
 }
 

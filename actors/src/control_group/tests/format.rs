@@ -4,18 +4,15 @@ use std::{fs, net::SocketAddr, path::Path};
 
 use job::{
     admission::TokenChange,
-    codec,
     failure::FailureKind,
+    hosts::{Cause, HostChange},
     plan::{Purpose, Restore, Stop},
     reforming::Pulse,
-    spec::Sharding,
-    state::{Phase, Standing},
+    state::{Phase, PlanCause, Standing},
     stored::{Annotated, Entry, SnapshotHead, Stored},
-    unstable::{
-        PlanCause,
-        hosts::{Cause, HostChange},
-    },
 };
+use job_types::codec;
+use layouts::Sharding;
 use serde_reflection::{Format, Tracer, TracerConfig};
 
 use crate::control_group::{

@@ -1,10 +1,12 @@
 //! The store against other processes and bad disks.
 
-use std::fs::OpenOptions;
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::{
+    fs::OpenOptions,
+    os::unix::fs::{FileExt, PermissionsExt},
+};
 
-use job::JobId;
 use job::replicated::StateMachine;
+use job_types::JobId;
 use tokio::sync::mpsc;
 
 use super::cluster::{Cluster, Journal, until};

@@ -9,7 +9,7 @@ mod parse;
 #[cfg(test)]
 mod tests;
 
-use job::{Generation, NodeId};
+use job_types::{Generation, NodeId};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use ffi::{ALL_THREADS, DEVICE_THREAD, install, register_device_thread};
@@ -35,7 +35,6 @@ pub enum Cause {
 
 /// One worker's stacks. Frames are in order from the innermost.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "docs/reference/monitoring.md describes the record")]
 pub struct Stacks {
     pub node: Option<NodeId>,
     pub generation: Generation,

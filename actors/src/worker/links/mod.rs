@@ -16,22 +16,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::unstable::links::is_one_machine;
 use job::{
-    NodeId,
+    measurements::Profile,
     plan::Plan,
+    probe::{Diagnosis, Link, Mode, Probe, is_one_machine},
+    settings::JobSettings,
     spec::SELF_MANAGED,
-    unstable::{
-        FromWorker, JobSettings,
-        cost::Profile,
-        links::{Diagnosis, Link, Mode, Probe},
-    },
+    vocabulary::FromWorker,
 };
+use job_types::NodeId;
 use serde::{Deserialize, Serialize};
-use transport::collective::{
-    Communicator, Error, Topology,
-    unstable::{is_remote_error, nccl_start_advice},
-};
+use transport::collective::{Communicator, Error, Topology, is_remote_error, nccl_start_advice};
 
 use super::{Start, Trainer, driver::Driver};
 use pace::{ProbeRequest, RateTimer, SlowdownDetector};

@@ -3,15 +3,12 @@
 use std::time::{Duration, Instant};
 
 use job::{
-    NodeId, codec,
     plan::Plan,
-    unstable::links::{Link, Probe},
+    probe::{Link, Probe},
 };
+use job_types::{NodeId, codec};
 use serde::{Serialize, de::DeserializeOwned};
-use transport::collective::{
-    Communicator, Error, Gpu, View, ViewMut,
-    unstable::{GpuFault, Pair as GpuPair},
-};
+use transport::collective::{Communicator, Error, Gpu, GpuFault, Pair as GpuPair, View, ViewMut};
 
 use super::survey::{Pair, Rate, Survey, rounds_for};
 

@@ -6,10 +6,10 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use job::{
-    Era, Generation,
     plan::{Plan, Purpose, Stop},
-    unstable::FromWorker,
+    vocabulary::FromWorker,
 };
+use job_types::{Era, Generation};
 
 use super::{Operation, Protocol, State, io::Effect, restore::Question};
 
@@ -136,13 +136,13 @@ impl Protocol {
 #[cfg(test)]
 mod tests {
     use job::{
-        Incarnation, JobId, NodeId, Step, WorkerId,
-        plan::{Member, Restore, Seal, Shard, Timestamp, WorkerRef},
+        plan::{Member, Restore, Seal, Timestamp, WorkerRef},
         report::Digests,
-        shares::Shares,
-        spec::{JobSpec, Sharding},
-        unstable::ToWorker,
+        spec::JobSpec,
+        vocabulary::ToWorker,
     };
+    use job_types::{Incarnation, JobId, NodeId, Step, WorkerId, shard::Shard, shares::Shares};
+    use layouts::Sharding;
 
     use super::*;
     use crate::worker::{
@@ -161,7 +161,7 @@ mod tests {
             shares: Some(Shares::even(1, 1)),
             stop,
             failure: false,
-            ..job::unstable::era::empty_plan(Era(0), Timestamp(0))
+            ..job::era::empty_plan(Era(0), Timestamp(0))
         };
         Input::Agent(ToWorker::Plan { plan: Box::new(plan), rank: Some(0) })
     }

@@ -3,11 +3,12 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use job::{
-    Era, Generation,
     failure::FailureKind,
     plan::Plan,
-    unstable::{FromWorker, ToWorker, cost::Retreat},
+    vocabulary::{FromWorker, ToWorker},
 };
+use job_types::{Era, Generation};
+use layouts::cost::Retreat;
 
 use super::{Failure, Operation, Output, Sample, SaveId};
 use crate::worker::Settings;
@@ -54,7 +55,7 @@ pub enum Effect {
     /// The leaving ranks of the generation that is entered next.
     Leavers(Vec<u32>),
     /// This generation is to probe its links before it starts its backend.
-    ProbeLinks(job::Era, job::Generation),
+    ProbeLinks(job_types::Era, job_types::Generation),
     /// Creates a generation's communicators beside the running operations (GN-6). Answered by
     /// [`Input::Connected`]. Unless it is cancelled, [`Operation::StartBackend`] takes them.
     Connect {

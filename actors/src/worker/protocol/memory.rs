@@ -1,13 +1,7 @@
 //! Decides whether a rank that has run out of memory gets another try, or fails.
 
-use job::{
-    failure::FailureKind,
-    plan::Restore,
-    unstable::{
-        FromWorker,
-        cost::{Retreat, Shortage},
-    },
-};
+use job::{failure::FailureKind, measurements::Shortage, plan::Restore, vocabulary::FromWorker};
+use layouts::cost::Retreat;
 
 use super::{Failure, Operation, Protocol, State};
 
@@ -67,7 +61,6 @@ impl Protocol {
     }
 
     /// Whether an allocation has failed here at the step that the sealed generation restores.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_run_out(&self) -> bool {
         self.source().is_some_and(|from| Some(from.step()) == self.ran_out_at)

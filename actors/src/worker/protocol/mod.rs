@@ -7,7 +7,7 @@
 //! perhaps followed by a save and a validation (`steps`).
 
 mod background;
-pub(crate) mod io;
+pub mod io;
 mod memory;
 mod operation;
 mod restore;
@@ -18,15 +18,17 @@ mod steps;
 use std::{sync::Arc, time::Duration};
 
 use job::{
-    Era, Generation, Step,
     activity::{Activity, Phase},
     failure::FailureKind,
-    plan::{Plan, Purpose, Restore, Shard, Stop},
+    plan::{Plan, Purpose, Restore, Stop},
     report::{Position, ResumeTiming, Sealed},
+    settings::JobSettings,
     spec::{JobSpec, SELF_MANAGED},
+    state::PlanCause,
     storage::Retry,
-    unstable::{Broken, FromWorker, JobSettings, PlanCause, ToWorker},
+    vocabulary::{Broken, FromWorker, ToWorker},
 };
+use job_types::{Era, Generation, Step, shard::Shard};
 
 use super::{STUCK, Settings};
 pub use operation::{Failure, Operation, Output, SaveId};
@@ -201,7 +203,6 @@ impl Protocol {
     }
 
     /// Returns the effects that the driver is to perform. `now` is on the clock that leases use.
-    #[doc(hidden)]
     pub fn on_input(&mut self, input: io::Input, now: Duration) -> Vec<io::Effect> {
         use io::Input;
         self.now = now;

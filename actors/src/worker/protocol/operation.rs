@@ -4,13 +4,12 @@
 use std::{sync::Arc, time::Duration};
 
 use job::{
-    Era, Generation, Step,
     activity::Phase,
-    plan::{Plan, Restore, Shard},
-    report::{FinalReport, SaveFailed, ShardSaved},
-    unstable::FromWorker,
-    unstable::{SaveKey, Upload},
+    plan::{Plan, Restore},
+    report::{SaveFailed, ShardSaved},
+    vocabulary::{FromWorker, SaveKey, Upload},
 };
+use job_types::{Era, Generation, Step, finish::FinalReport, shard::Shard};
 
 use crate::{clock::micros, worker::Applied};
 
@@ -141,7 +140,7 @@ impl SaveId {
         let Self { era, generation, step, rank, ranks } = self;
         match written {
             Ok(index) => {
-                let index = job::codec::encode(&index);
+                let index = job_types::codec::encode(&index);
                 let stall_micros = micros(stall);
                 let saved = ShardSaved { era, generation, step, rank, ranks, stall_micros, index };
                 FromWorker::Saved(saved)

@@ -7,10 +7,10 @@
 use std::sync::Arc;
 
 use job::{
-    Step,
-    plan::{Plan, Purpose, Restore, Seal, Shard, Stop},
-    unstable::FromWorker,
+    plan::{Plan, Purpose, Restore, Seal, Stop},
+    vocabulary::FromWorker,
 };
+use job_types::{Step, shard::Shard};
 
 use super::{Operation, Protocol, SaveId, io::Effect, save_timer::Kind};
 

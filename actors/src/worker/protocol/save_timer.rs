@@ -5,7 +5,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use job::{Step, plan::Plan, recovery, storage::Retry, unstable::JobSettings};
+use job::{plan::Plan, recovery, settings::JobSettings, storage::Retry};
+use job_types::Step;
 
 /// Sent instead of an age while a write is in progress: a timed save never waits for one.
 const WRITING: u64 = u64::MAX;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use job::Step;
+use job_types::Step;
 
 /// In microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

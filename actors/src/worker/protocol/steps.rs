@@ -8,12 +8,12 @@
 use std::{sync::Arc, time::Duration};
 
 use job::{
-    Step,
     plan::Purpose,
     report::{Progress, ResumeTiming},
     storage::Retry,
-    unstable::{FromWorker, SaveKey},
+    vocabulary::{FromWorker, SaveKey},
 };
+use job_types::Step;
 
 use super::{
     Operation, Protocol, SaveId, State, io::Effect, save_timer::Kind, step_times::StepTime,

@@ -12,7 +12,7 @@ use engine::{
     model::{Shape, registry},
 };
 use gpu_tests::{machine, protocol::Options};
-use job::model::Footprint;
+use layouts::model::Footprint;
 
 pub(crate) const DEFAULTS: Options = Options {
     fast: false,

@@ -2,7 +2,7 @@
 
 use std::sync::Barrier;
 
-use transport::collective::{Communicator, Dtype, Reduce, Reduction, unstable::GpuFault};
+use transport::collective::{Communicator, Dtype, GpuFault, Reduce, Reduction};
 
 use super::{
     cluster::{Cluster, duplicate},

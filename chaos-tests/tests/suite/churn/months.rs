@@ -10,7 +10,7 @@ use std::{
 };
 
 use chaos::Resources;
-use job::{NodeId, StoreId};
+use job_types::{NodeId, StoreId};
 use nix::sys::signal::Signal::{SIGCONT, SIGKILL, SIGSTOP};
 use serde_json::Value;
 use transport::control::{Control, Options};

@@ -102,8 +102,8 @@ impl Nodes {
         use transport::control::{Control, Options, PROTOCOL};
         let address = fs::read_to_string(self.path("nodes/n1/address")).expect("an address");
         let address = address.trim().parse().expect("an address");
-        let (token, node) = (TOKEN.parse().expect("a token"), job::NodeId::new(node));
-        let store = job::StoreId("1".repeat(32).parse().expect("a UUID"));
+        let (token, node) = (TOKEN.parse().expect("a token"), job_types::NodeId::new(node));
+        let store = job_types::StoreId("1".repeat(32).parse().expect("a UUID"));
         tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
             let options = Options { protocol: PROTOCOL + 1, ..Options::default() };
             let own = "127.0.0.1:0".parse().expect("an address");

@@ -6,11 +6,9 @@
 
 use std::time::Duration;
 
+use actors::agent::core::stall::{Alert, Change};
 use job::timeouts::Timeouts;
-use world::{
-    Micros, World,
-    unstable::{Alert, Change, Seen},
-};
+use world::{Micros, Seen, World};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

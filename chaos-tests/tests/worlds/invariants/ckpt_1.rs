@@ -1,8 +1,8 @@
 //! CKPT-1: a checkpoint exists when every share is durable, it holds the official
 //! state of its step, and damage is never loaded.
 
-use job::{plan::Restore, unstable::Event};
-use world::{World, unstable::Seen};
+use job::{plan::Restore, vocabulary::Event};
+use world::{Seen, World};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

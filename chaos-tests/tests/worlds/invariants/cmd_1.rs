@@ -3,14 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use job::{
-    Step,
-    unstable::{Event, JobState},
-};
-use world::{
-    World,
-    unstable::{CommandEvent, Position, Seen},
-};
+use actors::agent::folder::command_position::Position;
+use job::{state::JobState, vocabulary::Event};
+use job_types::Step;
+use world::{CommandEvent, Seen, World};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

@@ -2,8 +2,8 @@
 //! the step, so every state must have each step up to its own exactly once, and the
 //! official one all of them.
 
-use job::Step;
-use world::{World, unstable::Seen};
+use job_types::Step;
+use world::{Seen, World};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

@@ -1,6 +1,6 @@
 //! GEN-1: at most one generation can commit a step.
 
-use world::{World, unstable::Seen};
+use world::{Seen, World};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use dcp::folder::Record;
-use job::Era;
-use world::{Micros, World, unstable::Seen};
+use job_types::Era;
+use world::{Micros, Seen, World};
 
 use super::Invariant;
 use crate::{LEASE, WATCH, chronicle::Chronicle};

@@ -1,7 +1,7 @@
 //! GN-4: a generation is sealed only when the previous one cannot pass another vote.
 
-use job::unstable::Event;
-use world::{World, unstable::Seen};
+use job::vocabulary::Event;
+use world::{Seen, World};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

@@ -1,7 +1,7 @@
 //! GRAY-1: a suspicion destroys no state. The checks use what the simulator knows about its
 //! processes, and none of the job's reports or verdicts.
 
-use world::{World, unstable::Seen};
+use world::{Seen, World};
 
 use super::{Invariant, newest::Newest};
 use crate::chronicle::Chronicle;

@@ -1,8 +1,8 @@
 //! HEAL-1: only state that belongs to a committed step is given to others. Fresh
 //! weights never become the truth.
 
-use job::{plan::Restore, unstable::Event};
-use world::{World, unstable::Seen};
+use job::{plan::Restore, vocabulary::Event};
+use world::{Seen, World};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

@@ -1,7 +1,7 @@
 //! LIVE-1: with `min_nodes` healthy and no fault for a while, steps go on being
 //! committed, up to the last one.
 
-use world::{Micros, World, unstable::Seen};
+use world::{Micros, Seen, World};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

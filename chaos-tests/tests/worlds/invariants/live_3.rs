@@ -1,8 +1,9 @@
 //! LIVE-3: slow is not dead. On a working network, no healthy node is evicted and no generation
 //! of healthy ranks fails, however long a phase takes.
 
-use job::{Era, Generation, unstable::Event};
-use world::{World, unstable::Seen};
+use job::vocabulary::Event;
+use job_types::{Era, Generation};
+use world::{Seen, World};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

@@ -2,8 +2,8 @@
 
 use std::{cell::RefCell, rc::Rc};
 
-use job::{state::Standing, unstable::Event};
-use world::{Micros, World, unstable::Seen};
+use job::{state::Standing, vocabulary::Event};
+use world::{Micros, Seen, World};
 
 use super::{
     Invariant, Orders,

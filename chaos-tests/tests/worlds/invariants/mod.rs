@@ -40,7 +40,7 @@ use std::{
     rc::Rc,
 };
 
-use world::{Micros, Nodes, World, unstable::Seen};
+use world::{Micros, Nodes, Seen, World};
 
 use crate::{chronicle::Chronicle, scripted::SECOND};
 pub(crate) use excuses::{Excuse, too_frequent};

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use job::{Era, Generation, plan::Shard, unstable::Event};
-use world::{History, Worker, World, unstable::Seen};
+use job::vocabulary::Event;
+use job_types::{Era, Generation, shard::Shard};
+use world::{History, Seen, Worker, World};
 
 use crate::chronicle::Chronicle;
 

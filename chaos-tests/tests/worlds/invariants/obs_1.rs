@@ -1,7 +1,8 @@
 //! OBS-1: a job has one history, whatever its hosts' clocks say and whichever era it is in.
 
-use job::{Era, plan::Timestamp};
-use world::{World, unstable::Seen};
+use job::plan::Timestamp;
+use job_types::Era;
+use world::{Seen, World};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use job::{Era, Generation, unstable::Event};
-use world::{World, unstable::Seen};
+use job::vocabulary::Event;
+use job_types::{Era, Generation};
+use world::{Seen, World};
 
 use super::{Invariant, trained::Trained};
 use crate::chronicle::Chronicle;

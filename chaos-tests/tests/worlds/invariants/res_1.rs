@@ -2,8 +2,9 @@
 //! from it.
 
 use dcp::folder::live;
-use job::{Era, Step, unstable::Event};
-use world::{World, unstable::Seen};
+use job::vocabulary::Event;
+use job_types::{Era, Step};
+use world::{Seen, World};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

@@ -3,11 +3,8 @@
 
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc};
 
-use job::unstable::Event;
-use world::{
-    Micros, World,
-    unstable::{Access, Seen},
-};
+use job::vocabulary::Event;
+use world::{Access, Micros, Seen, World};
 
 use super::{Invariant, Orders};
 use crate::{chronicle::Chronicle, scripted::SECOND};

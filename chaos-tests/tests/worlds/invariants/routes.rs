@@ -5,8 +5,8 @@
 //! progress end before the next begins. A job cannot know which of a handover and an upload will
 //! arrive first, so each gets only the share of the link that the other leaves.
 
-use job::plan::Shard;
-use world::{Micros, Worker, World, unstable::Volume};
+use job_types::shard::Shard;
+use world::{Micros, Volume, Worker, World};
 
 use super::{Orders, newest::lives, trained::Trained};
 use crate::scripted::SECOND;

@@ -4,10 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use world::{
-    Micros, World,
-    unstable::{Seen, WriteState},
-};
+use world::{Micros, Seen, World, WriteState};
 
 use super::{
     Invariant,

@@ -1,8 +1,10 @@
 //! STEP-1: a step is applied by all ranks that count, or by none: after a failure all
 //! go on from one state, and nothing that one of them had applied is undone.
 
-use job::{Step, plan::Restore, spec::Sharding, unstable::Event};
-use world::{World, unstable::Seen};
+use job::{plan::Restore, vocabulary::Event};
+use job_types::Step;
+use layouts::Sharding;
+use world::{Seen, World};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use job::unstable::Event;
-use world::{Micros, World, unstable::Seen};
+use job::vocabulary::Event;
+use world::{Micros, Seen, World};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

@@ -3,8 +3,8 @@
 
 use std::{cell::RefCell, rc::Rc};
 
-use job::unstable::Event;
-use world::{Micros, Worker, World, unstable::Seen};
+use job::vocabulary::Event;
+use world::{Micros, Seen, Worker, World};
 
 use super::{
     Invariant, Orders,

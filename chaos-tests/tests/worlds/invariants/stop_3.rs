@@ -7,7 +7,7 @@
 
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc};
 
-use world::{Micros, World, unstable::Seen};
+use world::{Micros, Seen, World};
 
 use super::{
     Excuse, Invariant, Orders,

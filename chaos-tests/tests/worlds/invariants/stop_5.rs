@@ -6,11 +6,8 @@
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
-use job::{Era, Generation};
-use world::{
-    Micros, World,
-    unstable::{Seen, WriteState},
-};
+use job_types::{Era, Generation};
+use world::{Micros, Seen, World, WriteState};
 
 use super::{
     Invariant, Orders,

@@ -2,8 +2,8 @@
 //! only with its checkpoint in the ledger.
 
 use dcp::folder::live;
-use job::unstable::Event;
-use world::{World, unstable::Seen};
+use job::vocabulary::Event;
+use world::{Seen, World};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

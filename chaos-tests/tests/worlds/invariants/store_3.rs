@@ -1,8 +1,8 @@
 //! STORE-3: a group that trains is not replaced by one with older state, once both can reach the
 //! storage.
 
-use job::Era;
-use world::{Micros, World, unstable::Seen};
+use job_types::Era;
+use world::{Micros, Seen, World};
 
 use super::Invariant;
 use crate::{WATCH, chronicle::Chronicle, scripted::SECOND};

@@ -2,8 +2,8 @@
 
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc};
 
-use job::Era;
-use world::{Micros, World, unstable::Seen};
+use job_types::Era;
+use world::{Micros, Seen, World};
 
 use super::{
     Excuse, Invariant, Orders,

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use job::{Era, Generation, plan::Shard};
-use world::{History, Worker, World, unstable::Seen};
+use job_types::{Era, Generation, shard::Shard};
+use world::{History, Seen, Worker, World};
 
 use super::newest::lives;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use job::{Era, Generation, Step};
-use world::{Worker, World, unstable::WriteState};
+use job_types::{Era, Generation, Step};
+use world::{Worker, World, WriteState};
 
 pub(super) type SaveKey = (Era, Generation, Step);
 

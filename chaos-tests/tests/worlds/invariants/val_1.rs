@@ -1,6 +1,6 @@
 //! VAL-1: every step that is due is validated, whatever interrupts it.
 
-use world::{World, unstable::Seen};
+use world::{Seen, World};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

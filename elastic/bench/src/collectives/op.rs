@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use job::shares::Shares;
+use job_types::shares::Shares;
 use transport::collective::{Buffer, Communicator, Error, Reduce, View};
 
 use crate::collectives::args::Op;

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use job::{Era, Generation, JobId, Token};
+use job_types::{Era, Generation, JobId, Token};
 use transport::collective::{
     AbortHandle, Buffer, Communicator, Dtype, Error, Gpu, Listener, MeshSpec, Reduction, View,
 };

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant, UNIX_EPOCH},
 };
 
-use job::unstable::Event;
+use job::vocabulary::Event;
 use nix::sys::signal::Signal::SIGTERM;
 use rustix::{
     io::Errno,
@@ -24,9 +24,8 @@ use crate::{
     local_job::{FLIP, LocalJob, NOTICE},
     nodes::node_index,
     proxy::{BOTH, Condition, Way},
-    scenario::Time,
+    scenario::{Fault, Kind, Time},
     send,
-    unstable::{Fault, Kind},
 };
 
 const DEFAULT_NOTICE: Duration = Duration::from_secs(30);
@@ -217,7 +216,7 @@ impl Effect {
     ) -> bool {
         let now = Instant::now();
         let expired = self.until.is_some_and(|until| now >= until);
-        let names = |name: &job::NodeId, node: usize| node_index(name.as_str()) == Some(node);
+        let names = |name: &job_types::NodeId, node: usize| node_index(name.as_str()) == Some(node);
         match self.state {
             State::Down(_) | State::Impaired { .. } => {}
             State::UnderNotice { node, downtime, silent } => {

@@ -4,10 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::{
-    scenario::Node,
-    unstable::{Fault, Kind, Phase},
-};
+use crate::scenario::{Fault, Kind, Node, Phase};
 
 /// When and where a fault fired, and whether it took effect.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -72,7 +69,9 @@ impl Injected {
 
     /// Whether it killed a process or corrupted state between two timestamps.
     pub(crate) fn destroyed_state(&self, from: u64, to: u64) -> bool {
-        use Kind::{KillAll, KillLeader, KillNode, KillWorker, Preempt, RemoveNode, Stop};
+        use crate::scenario::Kind::{
+            KillAll, KillLeader, KillNode, KillWorker, Preempt, RemoveNode, Stop,
+        };
         let ends_processes = matches!(
             self.kind,
             KillWorker | KillNode | KillLeader | KillAll | Preempt | RemoveNode | Stop

@@ -12,14 +12,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::unstable::Event;
+use job::vocabulary::Event;
 
 use crate::{
-    Random,
+    Random, Scenario,
     local_job::LocalJob,
     outputs,
-    scenario::Node,
-    unstable::{Fault, Kind, Phase, Scenario},
+    scenario::{Fault, Kind, Node, Phase},
 };
 use effect::{Effect, latest_shard};
 pub use injected::Injected;

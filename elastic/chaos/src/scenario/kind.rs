@@ -83,7 +83,6 @@ pub enum Kind {
 /// A phase of [`job::activity::Phase`], or a [point](actors::breakpoint::Point) outside of those.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[expect(missing_docs, reason = "documented there")]
 pub enum Phase {
     Starting,
     Connecting,
@@ -218,7 +217,7 @@ mod tests {
             (Kind::BucketExpired, dcp::fault::BUCKET_EXPIRED),
             (Kind::BucketError, dcp::fault::BUCKET_ERROR),
             (Kind::BucketHang, dcp::fault::BUCKET_HANG),
-            (Kind::BucketSlow, dcp::unstable::BUCKET_SLOW),
+            (Kind::BucketSlow, dcp::fault::BUCKET_SLOW),
         ] {
             assert_eq!(kind.to_string(), file);
         }

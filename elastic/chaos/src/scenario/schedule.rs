@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
 use super::{MAX_NODES, Node, Time, fault::Fault, kind::Kind};
-use crate::{Random, unstable::Injected};
+use crate::{Injected, Random};
 
 /// A schedule of faults to inject into a job.
 #[derive(Clone, Debug, PartialEq, Serialize)]

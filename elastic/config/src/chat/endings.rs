@@ -12,7 +12,6 @@ const THOUGHT: &str = "Qz9";
 
 /// What follows the text of an answer.
 #[derive(Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Endings {
     /// At the end of the conversation.
     pub last: String,

@@ -10,7 +10,7 @@ use hub::{
     parse, pretty,
     tokenizer::{SPECIAL_FILE, Tokenizer},
 };
-use job::tokens::TOKENIZER_FILE;
+use job_types::tokens::TOKENIZER_FILE;
 use serde_json::{Value as Json, json};
 
 use super::{Prompter, TEMPLATE_FILE, message};
@@ -27,7 +27,6 @@ pub const ALPACA: &str = "{{ bos_token or '' }}{% for m in messages %}\
 
 /// What ends generation.
 #[derive(Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Stop {
     /// Generation stops at any of these tokens.
     pub tokens: Vec<u32>,

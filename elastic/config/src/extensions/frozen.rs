@@ -1,11 +1,11 @@
 //! Splits the cost of a LoRA job into that of the adapters and that of the frozen weights.
 
 use anyhow::Result;
-use job::{
+use layouts::{
+    cost::Frozen,
     estimate::Estimator,
     mesh::Mesh,
     model::{BaseFormat, Footprint, Outline, Split},
-    unstable::cost::Frozen,
 };
 
 use super::Config;

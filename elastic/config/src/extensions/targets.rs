@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, bail};
 use hub::peft::is_selected;
-use job::model::{Declaration, Moe};
+use layouts::model::{Declaration, Moe};
 
 use super::Config;
 

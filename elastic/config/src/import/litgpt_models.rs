@@ -3,7 +3,7 @@
 use anyhow::Result;
 use common::error::describe;
 use hub::litgpt::{Settings, to_hugging_face};
-use job::model::{PRETRAINED, hugging_face as format};
+use layouts::model::{PRETRAINED, hugging_face as format};
 use serde_json::{Value, json};
 
 use super::{Import, plain};

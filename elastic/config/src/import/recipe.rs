@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Result, anyhow, bail};
-use job::model::Family;
+use layouts::model::Family;
 
 use super::Import;
 use crate::{python, torchtitan_file::SCHEDULES};
@@ -54,7 +54,7 @@ fn flavor(import: &Import) -> Option<&'static str> {
     let family = Family::named(&import.get::<String>("model.name")?).ok()?;
     let sizes = ["model.dim", "model.n_layers"].map(|key| Some(import.get::<u32>(key)? as usize));
     family.flavors.iter().copied().find(|flavor| {
-        job::model::find(family.name, flavor)
+        layouts::model::find(family.name, flavor)
             .is_ok_and(|it| [it.dim, it.n_layers].map(Some) == sizes)
     })
 }

@@ -80,7 +80,7 @@ impl Contents {
 
         let history = folder.history();
         let batches = history.as_ref().map(|records| batches(folder, records)).unwrap_or_default();
-        let previous = actors::unstable::previous_job(folder);
+        let previous = actors::agent::restart::previous(folder);
         let config = previous.as_ref().map(|job| job.config.as_str());
         Ok(Self {
             path: folder.root().to_owned(),

@@ -189,7 +189,7 @@ impl Start {
     /// trained. A restart is refused then, with the advice to roll back.
     #[must_use]
     pub fn needs_rollback(config: &Config, folder: &Folder) -> bool {
-        let Some(previous) = actors::unstable::previous_job(folder) else { return false };
+        let Some(previous) = actors::agent::restart::previous(folder) else { return false };
         let Ok(job) = serde_json::from_str(&previous.config) else { return false };
         let wanted = config.over(&job, |_| true);
         let continues_from = |step| wanted.check_changes(&job, step).is_ok();

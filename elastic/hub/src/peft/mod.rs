@@ -119,7 +119,7 @@ impl Adapter {
         if vocab_size > 0 {
             model["vocab_size"] = json!(vocab_size);
         }
-        let was_tied = super::is_tied(&model);
+        let was_tied = layouts::model::hugging_face::tying::is_tied(&model);
         let head = if was_tied {
             tied_head(&mut settings, has_copy, &mut modules)
         } else {

@@ -5,8 +5,11 @@ use std::{collections::BTreeMap, rc::Rc};
 
 use dcp::{
     Region,
-    convert::{Error, Source, Tensor, WeightFiles, experts},
-    unstable::{Composed, Origin},
+    convert::{
+        Error, Source, Tensor, WeightFiles,
+        composed::{Composed, Origin},
+        experts,
+    },
 };
 
 use super::{

@@ -8,8 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Result, bail, ensure};
 use dcp::{
     Dtype, Region,
-    convert::Tensor,
-    unstable::{Block, Composed, Origin},
+    convert::{
+        Tensor,
+        composed::{Block, Composed, Origin},
+    },
 };
 use serde::Deserialize;
 

@@ -13,9 +13,12 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use dcp::{
     Dtype,
-    convert::{Source, Tensor, Views},
+    convert::{
+        Source, Tensor, Views,
+        composed::{Composed, Origin},
+        dequantize::Dequantized,
+    },
     load::convert::is_possible,
-    unstable::{Composed, Dequantized, Origin},
 };
 use serde_json::Value;
 

@@ -44,7 +44,7 @@ use datasets::{
     mixture,
 };
 use hub::tokenizer::{Tokenizer, verbatim};
-use job::tokens::{Dataset, Source, digest};
+use job_types::tokens::{Dataset, Source, digest};
 use parking_lot::Mutex;
 use rayon::prelude::*;
 use serde::Serialize;

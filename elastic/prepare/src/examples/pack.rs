@@ -10,7 +10,7 @@ use std::{
 };
 
 use datasets::examples::{MASKED, STARTS, encode_header};
-use job::tokens::{HEADER_BYTES, Header, Width};
+use job_types::tokens::{HEADER_BYTES, Header, Width};
 use sha2::{Digest, Sha256};
 
 const TOKEN_BYTES: usize = 4;

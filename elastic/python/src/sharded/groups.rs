@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use job::{mesh::Mesh, scatter::Teams};
-use shards::unstable::Contact;
+use layouts::{mesh::Mesh, scatter::Teams};
+use shards::Contact;
 use transport::collective::{self, Communicator, HostMesh, Overlapped, Partition};
 
 use crate::block::{Block, Device};

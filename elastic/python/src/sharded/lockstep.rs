@@ -17,7 +17,7 @@ use std::{
 };
 
 use actors::worker::Monitor;
-use job::scatter::Route;
+use layouts::scatter::Route;
 use parking_lot::{Mutex, MutexGuard};
 use pyo3::prelude::*;
 use serde::{Deserialize, Serialize};

@@ -13,23 +13,21 @@ mod update;
 use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Instant};
 
 use actors::worker::Monitor;
-use job::{
-    Step,
+use job_types::Step;
+use layouts::{
+    Sharding,
     mesh::{Deal, Mesh},
     model::{Declaration, Initial, Split},
     scatter::{self, Teams, Wave},
-    spec::Sharding,
     stragglers::Workload,
 };
 use pyo3::FromPyObject;
 use shards::{
     Cluster, Sharded, Store,
+    all_reduce::Routes,
     layout::Layout,
+    matrices::Directions,
     placement::{Placement, cuts_within},
-    unstable::{
-        all_reduce::Routes,
-        matrices::{self, Directions},
-    },
 };
 use transport::collective::{Communicator, Dtype};
 
@@ -98,7 +96,7 @@ pub(crate) struct Shards {
     gradient: Option<(Sharded<Block>, Directions<Block>)>,
     /// The trained parameters that Muon updates, and how this generation gathers them.
     muon: BTreeSet<usize>,
-    matrices: Option<matrices::Plan<Block>>,
+    matrices: Option<shards::matrices::Plan<Block>>,
     copy_threads: usize,
 }
 
@@ -228,7 +226,8 @@ impl Shards {
         self.teams = (self.mesh.shards > 1).then(|| Teams::new(self.mesh, self.rank as u32, node));
         let place = (self.mesh, self.store.device());
         let own = (self.control.take(), self.teams.as_ref());
-        let across_replicas = job::unstable::all_reduce_groups(self.mesh, Sharding::Zero3);
+        let across_replicas =
+            layouts::scatter::teams::all_reduce_groups(self.mesh, Sharding::Zero3);
         let teams = Teams::new(across_replicas, self.rank as u32, node);
         let (groups, replicas) = groups::connect(world, place, own, &teams, deadline)?;
         self.copy_threads = cluster.copy_threads();
@@ -256,7 +255,8 @@ impl Shards {
         *self.collectives.lock() = Some(lockstep);
         let (place, memory) = ((self.mesh, self.rank), (Dtype::Bf16, self.store.device()));
         let has_muon = |param| self.muon.contains(&param);
-        self.matrices = matrices::Plan::new(has_muon, self.store.placement(), place, memory);
+        self.matrices =
+            shards::matrices::Plan::new(has_muon, self.store.placement(), place, memory);
         self.workload = Workload::even(self.mesh, Sharding::Zero3, self.workload.shares.total());
         self.plan_rounds();
     }

@@ -1,10 +1,10 @@
-//! Muon orthogonalizes while a step is prepared, as [`shards::unstable::matrices`] describes.
+//! Muon orthogonalizes while a step is prepared, as [`shards::matrices`] describes.
 //! Python's `_model.blocks` module does the arithmetic.
 
 use std::collections::BTreeMap;
 
 use actors::worker::Trainer;
-use shards::{Cluster, unstable::policy::Context};
+use shards::{Cluster, policy::Context};
 use trajectory::vote::Verdict;
 
 use super::Shards;

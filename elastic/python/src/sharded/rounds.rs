@@ -9,18 +9,17 @@
 
 use std::time::Instant;
 
-use job::{
-    Step,
-    failure::FailureKind,
+use job::{failure::FailureKind, report::SCRIPT_FAILED};
+use job_types::Step;
+use layouts::{
+    cost::{Activations, Machine, Model, ScriptMemory},
     mesh::Mesh,
-    report::SCRIPT_FAILED,
     stragglers::Workload,
-    unstable::cost::{Activations, Machine, Model, ScriptMemory},
 };
 use pyo3::FromPyObject;
 use serde::{Deserialize, Serialize};
 use shards::transfer::all_gather;
-use transport::collective::{Communicator, unstable::GpuFault};
+use transport::collective::{Communicator, GpuFault};
 
 use super::Shards;
 use crate::{

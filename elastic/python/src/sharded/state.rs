@@ -4,19 +4,18 @@
 use std::{collections::BTreeSet, ops::Range, path::Path, sync::Arc, time::Instant};
 
 use dcp::{Checkpoint, Region};
-use job::{
+use job::{failure::FailureKind, report::SCRIPT_FAILED};
+use job_types::{
     Step,
-    failure::FailureKind,
-    plan::{Shard, Source},
-    report::SCRIPT_FAILED,
+    shard::{Shard, Source},
 };
 use shards::{
     Buffer, Sharded, Tensors,
     layout::Layout,
     load::Saved,
+    needs::Needs,
     placement::Portion,
     save::{Piece, regions},
-    unstable::needs::Needs,
 };
 use transport::collective::Communicator;
 

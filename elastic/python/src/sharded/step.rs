@@ -2,13 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use job::shares::TreeNode;
+use job_types::shares::TreeNode;
 use shards::{
-    Buffer, Cluster, Sharded,
-    accumulator::Accumulator,
-    exchange::Exchange,
-    norm,
-    unstable::{all_reduce::AllReduce, is_device_full, policy::Context, vote::cast, widen},
+    Buffer, Cluster, Sharded, accumulator::Accumulator, all_reduce::AllReduce, exchange::Exchange,
+    is_device_full, norm, policy::Context, vote::cast, widen,
 };
 use trajectory::vote::Ballot;
 use transport::collective::Communicator;

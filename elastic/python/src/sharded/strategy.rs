@@ -5,27 +5,25 @@ use std::{collections::BTreeSet, path::Path, time::Instant};
 use actors::worker::Snapshot;
 use common::error::describe;
 use dcp::Checkpoint;
-use job::{
+use job_types::{
     Step,
+    finish::FinalDigests,
     integrity::Checksum,
+    shard::{Shard, Source},
+};
+use layouts::{
+    cost::{Machine, Node, ScriptMemory},
     mesh::Mesh,
-    plan::{Shard, Source},
     stragglers::Workload,
-    unstable::{
-        FinalDigests,
-        cost::{Machine, Node, ScriptMemory},
-    },
 };
 use shards::{
     Buffer, Cluster,
+    all_reduce::Routes,
+    final_digests::Request,
+    needs::Needs,
     placement::Portion,
+    policy::Context,
     save::{Download, PendingSnapshot, Piece},
-    unstable::{
-        all_reduce::Routes,
-        digests::{self, Request},
-        needs::Needs,
-        policy::Context,
-    },
 };
 use transport::collective::{self, Communicator, HostMesh};
 
@@ -272,7 +270,8 @@ impl Strategy for Shards {
         let checksums = kind.is_checksum(shards.store.placement().layout().parameter_count());
         let request = Request::new(kind.has_sha256(), checksums, &progress);
         let partial = &mut trainer.partial_hash;
-        digests::compute(&shards.store, place, Some(state), &request, partial, cx).map_err(failed)
+        shards::final_digests::compute(&shards.store, place, Some(state), &request, partial, cx)
+            .map_err(failed)
     }
 
     fn export(

@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
-use job::Step;
+use job_types::Step;
 use pyo3::{exceptions::PyValueError, prelude::*};
 use shards::{
     Error, Result, Sharded, Tensors,
     layout::Layout,
-    optimizer::adamw::Update,
-    unstable::{
-        matrices::{Directions, direction},
-        optimizer::{self, Hyperparameters, Row},
+    matrices::{Directions, direction},
+    optimizer::{
+        adamw::Update,
+        element_wise::{Hyperparameters, Row},
     },
 };
 
@@ -31,7 +31,7 @@ struct Settings {
 }
 
 fn row(name: &Bound<'_, PyAny>) -> PyResult<&'static Row> {
-    optimizer::find(&name.extract::<String>()?)
+    shards::optimizer::element_wise::find(&name.extract::<String>()?)
         .ok_or_else(|| PyValueError::new_err(format!("shard=True does not support {name}")))
 }
 

@@ -12,13 +12,11 @@ use std::{
 };
 
 use job::{
-    NodeId,
-    mesh::Mesh,
-    unstable::{
-        Event,
-        record::{Condition, ResultDigests},
-    },
+    overview::{Condition, ResultDigests},
+    vocabulary::Event,
 };
+use job_types::NodeId;
+use layouts::mesh::Mesh;
 use serde::Serialize;
 
 use crate::{About, Journal, journal::Step, observations::Outage};

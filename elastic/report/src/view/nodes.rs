@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use job::{Incarnation, NodeId, incident::History, unstable::Event};
+use job::{incident::History, vocabulary::Event};
+use job_types::{Incarnation, NodeId};
 use serde::Serialize;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use job::unstable::record::{Condition, Overview};
+use job::overview::{Condition, Overview};
 
 use super::{Checkpoint, View, series::Validation};
 use crate::{Journal, journal::Step};

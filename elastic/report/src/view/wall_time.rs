@@ -5,9 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use job::{
-    incident::{self, History},
+    incident::{self, History, Pause},
     reforming::LOST_QUORUM,
-    unstable::{Event, record::Pause},
+    vocabulary::Event,
 };
 use serde::Serialize;
 

@@ -2,8 +2,8 @@
 
 use anyhow::{Context, Result, bail};
 use config::{Config, Origin, Resolved, gpu_machine, schema::Device};
-use job::unstable::cost::{GPUS, PER_GBIT, Speeds};
-use world::unstable::Hardware;
+use layouts::cost::{GPUS, PER_GBIT, Speeds};
+use world::Hardware;
 
 use crate::{cli::ChaosArgs, command::preflight};
 

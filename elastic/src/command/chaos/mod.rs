@@ -15,16 +15,13 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use chaos::{
-    Check, Error, Experiment, Verdict,
-    unstable::{self, Kind, Outcome, Scenario},
-};
+use chaos::{Check, Error, Experiment, Outcome, Scenario, Verdict, scenario::Kind};
+use common::exit::Exit;
 
 use super::{counted, page, print_line};
 use crate::{
     cli::{ChaosArgs, RunArgs},
     command::ExitError,
-    exit::Exit,
 };
 
 /// The verdict of a run that broke no guarantee, but did not test what was asked.
@@ -34,10 +31,8 @@ const MAX_WARNINGS: usize = 20;
 pub(super) fn run(args: &ChaosArgs) -> Result<Exit, ExitError> {
     let ChaosArgs { config, dump_folder, overrides, .. } = args.clone();
     let run = RunArgs { config, dump_folder, overrides, ..RunArgs::default() };
-    let simulated = args
-        .simulation
-        .simulate
-        .then(|| args.simulation.gpu.unwrap_or(job::unstable::cost::GPUS[0]));
+    let simulated =
+        args.simulation.simulate.then(|| args.simulation.gpu.unwrap_or(layouts::cost::GPUS[0]));
     let context = config::Context {
         // The trial is a new job in a folder of its own.
         fresh: true,
@@ -72,7 +67,7 @@ pub(super) fn run(args: &ChaosArgs) -> Result<Exit, ExitError> {
     ));
     bucket.iter().for_each(|url| print_line(&format!("checkpoints: {url}")));
     let outcome =
-        unstable::run(&experiment, &scenario, &folder, bucket.as_deref()).map_err(no_verdict)?;
+        chaos::run(&experiment, &scenario, &folder, bucket.as_deref()).map_err(no_verdict)?;
     repeat_warnings(&dump);
     summarize(&outcome);
     let mut json = serde_json::json!(outcome);
@@ -170,8 +165,8 @@ fn shrink(
         scenario.faults.retain(|_| kept.next() == Some(true));
     }
     scenario.write(&file)?;
-    let smallest = unstable::shrink(scenario, |smaller| {
-        let rerun = unstable::run(experiment, smaller, &scratch, bucket.as_deref())?;
+    let smallest = chaos::shrink::shrink(scenario, |smaller| {
+        let rerun = chaos::run(experiment, smaller, &scratch, bucket.as_deref())?;
         let found = promises(&rerun, Verdict::Fail);
         fs::remove_dir_all(&scratch)?;
         if let Some(url) = &bucket {

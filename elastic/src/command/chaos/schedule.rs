@@ -4,9 +4,9 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use chaos::{
-    scenario::{MAX_FAULTS, Node},
+    Scenario,
+    scenario::{Fault, Kind, MAX_FAULTS, Node, Phase},
     trace::Trace,
-    unstable::{Fault, Kind, Phase, Scenario},
 };
 use config::{Config, schema::Reduction};
 

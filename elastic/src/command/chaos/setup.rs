@@ -13,14 +13,15 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use chaos::{Experiment, scenario::MAX_NODES, unstable::Scenario};
+use chaos::{Experiment, Scenario, scenario::MAX_NODES};
+use common::process::die_with_launcher;
 use config::{Config, Origin, Resolved, schema::Reduction};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
     cli::ChaosArgs,
     command::{print_line, run::preemption, uncreatable},
-    launch::{die_with_launcher, gpus, stop_signals},
+    launch::{gpus, stop_signals},
 };
 
 pub(super) fn prepare(

@@ -1,30 +1,35 @@
 //! `elastic chaos --simulate`: replays a spot trace or a series of pauses in the simulator (the
 //! `world` crate), and prints the goodput for each recovery tier and checkpoint interval.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
 
 use anyhow::{Result, bail};
 use chaos::{
-    scenario::Time,
-    unstable::{Fault, Kind, Scenario},
+    Scenario,
+    scenario::{Fault, Kind, Time},
 };
+use common::exit::Exit;
 use config::{
     Config, Resolved,
     schema::{AsyncMode, PeerCopies},
 };
-use job::{mesh::Parallel, spec::Sharding};
+use layouts::{Sharding, mesh::Parallel};
 use rayon::prelude::*;
 use serde::Serialize;
 use serde_json::json;
 use world::{
-    Micros, Settings,
-    replay::{Change, MAX_NODES, Options, Replay, Replayed},
-    unstable::{Hardware, Pause, replay_goodput, run_replay},
+    Hardware, Micros, Settings,
+    replay::{Change, MAX_NODES, Options, Pause, Replay, Replayed},
 };
 
 use super::{INCONCLUSIVE, hardware, inconclusive, print_line, schedule, tiers, write_json};
-use crate::{cli::ChaosArgs, command::ExitError, exit::Exit};
+use crate::{cli::ChaosArgs, command::ExitError};
 
 /// A recovery tier (where a lost shard is restored from), and the settings that select it.
 #[derive(Clone, Copy)]
@@ -198,7 +203,7 @@ impl<'a> Simulation<'a> {
             on_start();
             let settings = Settings { sharding, save_every, ..self.base.settings.clone() };
             let replay = Replay { settings, peer_copies, ..seeded.clone() };
-            run_replay(&replay, self.hardware.clone(), self.options(tier), &self.pauses)
+            replay.run_on(self.hardware.clone(), self.options(tier), &self.pauses)
         };
         let result = self.runs.par_iter().map(run).collect::<Result<Vec<_>, _>>();
         let error = result.as_ref().err().cloned();
@@ -216,7 +221,7 @@ impl<'a> Simulation<'a> {
             goodput_against_instant_network: self
                 .hardware
                 .is_some()
-                .then(|| replay_goodput(&self.base, steps, compute)),
+                .then(|| self.base.goodput(steps, compute)),
             steps,
             steps_redone,
             recoveries,

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use config::schema::ExportDtype;
-use job::model::Family;
+use layouts::model::Family;
 
 use super::{average, hugging_face, torchtitan};
 

@@ -4,14 +4,14 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use clap::Args;
+use config::schema::ExportDtype;
 use dcp::convert::{Progress, Report, Source, Tensor, average, cast, to_dcp_with};
-use job::model::Moe;
+use layouts::model::Moe;
 
 use super::{
     Error, FILE_BYTES, Selected, convert::dtype, found, hugging_face::Model, is_checkpoint,
     is_model_key,
 };
-use config::schema::ExportDtype;
 
 /// Each source checkpoint holds its index in memory, and up to 256 files open.
 const MAX_SOURCES: usize = 64;

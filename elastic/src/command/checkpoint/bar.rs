@@ -5,11 +5,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use common::print::bytes;
+use common::{console, print::bytes};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use parking_lot::Mutex;
-
-use crate::console;
 
 /// What is over sooner is not worth a line.
 const BLINK: Duration = Duration::from_millis(300);

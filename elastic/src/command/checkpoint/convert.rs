@@ -1,26 +1,34 @@
 //! The conversions, with a progress bar each.
 
-use std::path::{Path, PathBuf};
-use std::time::Instant;
-
-use common::print::{bytes, counted, grouped};
-use dcp::convert::{
-    self, Difference, Report, Source, TorchFile, cast, diff, to_dcp, to_safetensors, to_torch,
+use std::{
+    path::{Path, PathBuf},
+    time::Instant,
 };
-use dcp::value::shown;
-use dcp::{Checkpoint, Dtype};
+
+use common::{
+    exit::Exit,
+    print::{bytes, counted, grouped},
+};
+use config::schema::ExportDtype;
+use dcp::{
+    Checkpoint, Dtype,
+    convert::{
+        self, Difference, Report, Source, TorchFile, cast, diff, to_dcp, to_safetensors, to_torch,
+    },
+    value::shown,
+};
 use hub::saved::step_of;
-use job::unstable::record::Score;
+use job::validations::Score;
 use script_export::OMITTED;
 
-use crate::command::checkpoint::args::CkptCommand;
-use crate::command::{fail, print};
-use crate::exit::Exit;
-use config::schema::ExportDtype;
-
-use super::bar::Bar;
-use super::hugging_face::{about, from_hf, to_hf, to_litgpt};
-use super::{Error, average, best, conclude, is_checkpoint, newest, torchtitan};
+use super::{
+    Error, average,
+    bar::Bar,
+    best, conclude,
+    hugging_face::{about, from_hf, to_hf, to_litgpt},
+    is_checkpoint, newest, torchtitan,
+};
+use crate::command::{checkpoint::args::CkptCommand, fail, print};
 
 /// What safetensors hold.
 const TENSORS: &str = "tensors";
@@ -44,7 +52,7 @@ impl Inexact {
     pub(super) fn report(self, path: &Path, why: &str, cure: &str) -> Result<(), Error> {
         match self {
             Self::Refuse => return Err(about(path)(anyhow::anyhow!("{why}: {cure}"))),
-            Self::Warn => crate::console::err(&format!("elastic: warning: {why}")),
+            Self::Warn => common::console::err(&format!("elastic: warning: {why}")),
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use std::{
 
 use actors::agent::restart::exclusively;
 use anyhow::{Context, Result};
-use common::error::describe;
+use common::{console, error::describe};
 use config::{Config, Field};
 use dcp::{
     Digest, Dir, Folder,
@@ -22,10 +22,7 @@ use super::{
     hugging_face::{Model, NO_FLAGS, ToLitgptArgs, to_hf, to_litgpt},
     is_model_key, lora, newest,
 };
-use crate::{
-    command::checkpoint::args::{HfModel, ToHfArgs},
-    console,
-};
+use crate::command::checkpoint::args::{HfModel, ToHfArgs};
 
 /// What a job exports when it has finished.
 #[derive(Clone, Copy, PartialEq, Eq)]

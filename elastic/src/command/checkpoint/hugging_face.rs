@@ -5,35 +5,28 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
-use common::error::describe;
-use config::{Config, Field, chat::add_litgpt_style};
+use common::{console, error::describe};
+use config::{Config, Field, chat::add_litgpt_style, schema::ExportDtype};
 use dcp::convert::{
     self, Progress, Report, Source, Views, cast, to_dcp_with, to_safetensors_folder,
 };
-use hub::assets::with_last;
 use hub::{
     CONFIG_FILE, Files,
-    assets::{self, Assets},
+    assets::{self, Assets, with_last},
     left_out, litgpt,
     saved::Saved,
-    tokenizer::SPECIAL_FILE,
+    tokenizer::{SPECIAL_FILE, Tokenizer},
     torchtitan,
     weights::{self, Names},
 };
-use job::model::{Family, Moe, Shape, hugging_face::Pretrained};
+use layouts::model::{Family, Moe, Shape, hugging_face::Pretrained};
 
 use super::{
     Error, Selected,
     convert::{Inexact, chosen, dtype, opened},
     is_model_key, newest, whole as absolute_path,
 };
-use config::schema::ExportDtype;
-use hub::tokenizer::Tokenizer;
-
-use crate::{
-    command::checkpoint::args::{FromHfArgs, HfModel, ToHfArgs},
-    console,
-};
+use crate::command::checkpoint::args::{FromHfArgs, HfModel, ToHfArgs};
 
 pub(super) const NO_FLAGS: HfModel =
     HfModel { heads: None, hf_assets_path: None, model_name: None, model_flavor: None };
@@ -243,7 +236,7 @@ pub(super) fn to_litgpt(args: &ToLitgptArgs, progress: Progress<'_>) -> Result<R
         let config = hub::parse(files.get(CONFIG_FILE).ok_or(Error::Model)?);
         let yaml = config.and_then(|config| {
             let context = config["max_position_embeddings"].as_u64().unwrap_or(4096) as usize;
-            let model = job::model::hugging_face::read(&config).map_err(anyhow::Error::msg)?;
+            let model = layouts::model::hugging_face::read(&config).map_err(anyhow::Error::msg)?;
             config::model_json::litgpt_config(&model, context)
         });
         files.insert(litgpt::CONFIG_FILE.into(), yaml.map_err(about(&model.path))?.into_bytes());
@@ -350,10 +343,10 @@ fn shape(model: &HfModel, files: &mut Assets, source: &Path) -> Result<Shape, Er
         let name = hub::name(&config).map_err(anyhow::Error::msg).map_err(about(&file))?.into();
         let heads = ["num_attention_heads", "n_head"].iter().find_map(|key| config[key].as_u64());
         let Some(heads) = heads else {
-            let model = job::model::hugging_face::read(&config).map_err(anyhow::Error::msg);
+            let model = layouts::model::hugging_face::read(&config).map_err(anyhow::Error::msg);
             return Ok(model.map_err(about(&file))?.shape);
         };
-        let enable_weight_tying = hub::is_tied(&config);
+        let enable_weight_tying = layouts::model::hugging_face::tying::is_tied(&config);
         return Ok(Shape {
             name,
             n_heads: heads as usize,
@@ -363,7 +356,7 @@ fn shape(model: &HfModel, files: &mut Assets, source: &Path) -> Result<Shape, Er
     }
     let name = model.model_name.as_deref().unwrap_or("llama3");
     match (&model.model_flavor, model.heads) {
-        (Some(flavor), _) => job::model::find(name, flavor).map_err(Error::Shape),
+        (Some(flavor), _) => layouts::model::find(name, flavor).map_err(Error::Shape),
         (None, Some(_)) if name == "llama3" => Ok(Shape::default()),
         _ => Err(Error::Model),
     }

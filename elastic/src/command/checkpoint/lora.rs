@@ -108,7 +108,7 @@ pub(super) fn to_peft(
             inexact.report(&path, &why, cure)?;
         } else {
             let advice = "check that base_model_name_or_path has its frozen weights";
-            crate::console::err(&format!("elastic: note: the job started from {start}: {advice}"));
+            common::console::err(&format!("elastic: note: the job started from {start}: {advice}"));
         }
     }
     let dir = Dir::at(target)?;
@@ -119,8 +119,9 @@ pub(super) fn to_peft(
     super::hugging_face::add_prompt_format(&job, &mut files);
     // transformers would take the folder for a whole model.
     let base = files.remove(CONFIG_FILE).and_then(|file| hub::parse(&file).ok());
-    if base.is_some_and(|it| job::model::hugging_face::read(&it).is_ok_and(|model| model.is_nested))
-    {
+    if base.is_some_and(|it| {
+        layouts::model::hugging_face::read(&it).is_ok_and(|model| model.is_nested)
+    }) {
         return Err(refused(anyhow!(
             "PEFT would not find these layers in the multimodal model: merge the \
              adapters, with lora.merge or `elastic ckpt to-hf`"

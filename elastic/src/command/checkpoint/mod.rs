@@ -17,18 +17,18 @@ mod torchtitan;
 
 use std::path::{Path, PathBuf};
 
-use actors::unstable::JobRecord;
+use actors::agent::folder::record::JobRecord;
 use anyhow::anyhow;
-use common::error::describe;
-use common::print::{bytes, counted, grouped, quoted};
-use dcp::folder::Commit;
-use dcp::value::shown;
-use dcp::{Checkpoint, Dir, Folder};
+use common::{
+    error::describe,
+    exit::Exit,
+    print::{bytes, counted, grouped, quoted},
+};
+use dcp::{Checkpoint, Dir, Folder, folder::Commit, value::shown};
 use hub::saved::{self, Found, Saved, found, is_checkpoint, whole};
-use job::unstable::record::Score;
+use job::validations::Score;
 
 use super::{fail, print};
-use crate::exit::Exit;
 use bar::Bar;
 
 pub(super) use args::CkptCommand;
@@ -59,7 +59,7 @@ pub(super) enum Error {
     )]
     Model,
     #[error(transparent)]
-    Shape(job::model::Error),
+    Shape(layouts::model::Error),
     #[error("{}: {}", .path.display(), describe(.detail))]
     Config { path: PathBuf, detail: anyhow::Error },
     #[error("{0}")]

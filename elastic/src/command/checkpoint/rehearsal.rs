@@ -6,7 +6,7 @@ use dcp::{
     Dtype, Region,
     convert::{self, Source, Tensor, litgpt::to_litgpt},
 };
-use job::model::{Declaration, Moe, Outline};
+use layouts::model::{Declaration, Moe, Outline};
 
 use super::{Error, export::Format, hugging_face::with_hf_names, lora::with_peft_names};
 

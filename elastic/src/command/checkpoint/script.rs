@@ -95,7 +95,7 @@ pub(in crate::command) fn for_transformers(
 /// The local result of the fine-tune in a dump folder or a checkpoint folder, if it has finished.
 fn finished_result(job: &Path) -> Option<PathBuf> {
     let folder = hub::saved::checkpoint_folder(job);
-    let job = actors::unstable::previous_job(&Folder::look(Dir::at(&folder).ok()?))?;
+    let job = actors::agent::restart::previous(&Folder::look(Dir::at(&folder).ok()?))?;
     let is_script =
         serde_json::from_str(&job.config).is_ok_and(|it: Config| it.is_trainer_script());
     let result = folder.join(RESULT_FOLDER);

@@ -3,15 +3,16 @@
 use std::path::PathBuf;
 
 use anyhow::anyhow;
+use common::console;
 use dcp::convert::{Progress, Report, Source, Tensor, to_dcp};
 use hub::torchtitan::{fuse, is_fused};
-use job::model::Moe;
+use layouts::model::Moe;
 
 use super::{
     Error, FILE_BYTES,
     hugging_face::{Model, about},
 };
-use crate::{command::checkpoint::args::HfModel, console};
+use crate::command::checkpoint::args::HfModel;
 
 /// Arguments of `elastic ckpt to-torchtitan`.
 #[derive(Debug, clap::Args)]

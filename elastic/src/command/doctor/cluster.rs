@@ -16,9 +16,10 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{ArgGroup, Args};
-use config::{Config, schema::Device};
+use common::exit::Exit;
+use config::{Config, machine, schema::Device};
 use dcp::Dir;
-use job::NodeId;
+use job_types::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use transport::{
@@ -36,8 +37,6 @@ use super::{
 use crate::{
     cli::RunArgs,
     command::{ExitError, counted, init::sums, print_line, worker::check_engine},
-    exit::Exit,
-    machine,
 };
 
 /// The longest wait for the other nodes' results, once they have all arrived.

@@ -7,10 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actors::{
-    agent::Response,
-    unstable::admin::{Request, request_blocking},
-};
+use actors::agent::{Request, Response, request_blocking};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,

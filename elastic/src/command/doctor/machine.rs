@@ -18,7 +18,7 @@ pub(super) fn needs_gpus(config: &Config) -> bool {
     match config.elastic.device {
         Device::Cuda => true,
         Device::Cpu => false,
-        _ => crate::machine::has_gpu() || driver::failure().is_some(),
+        _ => config::machine::has_gpu() || driver::failure().is_some(),
     }
 }
 

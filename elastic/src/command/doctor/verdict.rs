@@ -8,7 +8,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use common::error::describe;
 use job::{
     failure::FailureKind,
-    unstable::gpus::{self, KernelCheck, NcclTimes},
+    gpu_reports::{KernelCheck, NcclTimes},
 };
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -100,7 +100,7 @@ impl<'a> Verdict<'a> {
     /// The distinct results of the workers' checks of their GPU kernels.
     pub(super) fn kernels(&self) -> Vec<Line> {
         let mut checks: Vec<KernelCheck> = Vec::new();
-        for check in self.records(gpus::KERNELS_CHECKED) {
+        for check in self.records(job::gpu_reports::KERNELS_CHECKED) {
             if !checks.contains(&check) {
                 checks.push(check);
             }
@@ -110,7 +110,7 @@ impl<'a> Verdict<'a> {
 
     /// NCCL's times for each mesh of the `job`, if it ran on GPUs.
     pub(super) fn nccl_times(&self, job: &str) -> Option<Line> {
-        let meshes = self.records(gpus::NCCL_CONNECTED);
+        let meshes = self.records(job::gpu_reports::NCCL_CONNECTED);
         let meshes =
             BTreeMap::from_iter(meshes.map(|it: NcclTimes| (it.generation, it.to_string())));
         let text = Vec::from_iter(meshes.into_values()).join("; then ");
@@ -122,7 +122,7 @@ impl<'a> Verdict<'a> {
     pub(super) fn has_hung(&self, is_one_machine: bool) -> bool {
         let is_local = |link: &Value| is_one_machine || link["nodes"][0] == link["nodes"][1];
         let has = |kind| of_kind(&self.events, kind).next().is_some();
-        has(gpus::NCCL_SLOW) && !has(gpus::NCCL_CONNECTED)
+        has(job::gpu_reports::NCCL_SLOW) && !has(job::gpu_reports::NCCL_CONNECTED)
             || failed_links(&self.events).any(is_local)
     }
 
@@ -304,12 +304,12 @@ pub(super) fn failures(events: &[Value]) -> BTreeSet<String> {
 
 /// The warning that NCCL is slow to connect, if a failed probe shows that waiting is in vain.
 pub(super) fn hopeless_wait(events: &[Value]) -> Option<&str> {
-    let slow = of_kind(events, gpus::NCCL_SLOW).next()?;
+    let slow = of_kind(events, job::gpu_reports::NCCL_SLOW).next()?;
     failed_links(events).next().and(slow["warning"].as_str())
 }
 
 fn probed_links(events: &[Value]) -> impl Iterator<Item = &Value> {
-    let probes = of_kind(events, job::unstable::links::PROBED);
+    let probes = of_kind(events, job::probe::PROBED);
     probes.filter_map(|probe| probe["links"].as_array()).flatten()
 }
 
@@ -318,11 +318,12 @@ fn failed_links(events: &[Value]) -> impl Iterator<Item = &Value> {
 }
 
 fn kernel_finding(KernelCheck { required, fused, warning }: &KernelCheck) -> Finding {
-    let word = |verdict: &gpus::Verdict| text(&json!(verdict)).to_owned();
+    let word = |verdict: &job::gpu_reports::Verdict| text(&json!(verdict)).to_owned();
     let mut line = format!("check of optimizer, norm and reductions: {}", word(required));
     line.extend(fused.iter().map(|verdict| format!("; fused kernels: {}", word(verdict))));
     line.extend(warning.iter().map(|warning| format!(". The workers said: {warning}")));
-    let has_passed = [required].into_iter().chain(fused).all(|it| *it == gpus::Verdict::Passed);
+    let has_passed =
+        [required].into_iter().chain(fused).all(|it| *it == job::gpu_reports::Verdict::Passed);
     if has_passed { Ok(line) } else { Err(anyhow!(line)) }
 }
 

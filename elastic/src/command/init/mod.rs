@@ -13,11 +13,10 @@ use std::{
 
 use anyhow::{Context, anyhow};
 use clap::{ArgGroup, Args};
-use common::error::describe;
+use common::{error::describe, exit::Exit};
 use serde_json::json;
 
 use super::{ExitError, print};
-use crate::exit::Exit;
 
 /// The placeholders in the starters.
 const EXAMPLES: &str = "data.jsonl";

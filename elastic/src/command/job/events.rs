@@ -4,10 +4,10 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use actors::observer::COLLECTIVE_BROKE;
 use clap::Args;
+use common::exit::Exit;
 use job::{
-    incident::Incident,
-    unstable::Broken,
-    unstable::{Event, Timeline, record::Pause},
+    incident::{Incident, Pause, Timeline},
+    vocabulary::{Broken, Event},
 };
 
 use super::{Agents, no_job, other_target, records as read_log_lines, stacks};
@@ -16,7 +16,6 @@ use crate::{
     command::{
         ExitError, overview, print, print_line, remote::RemoteArgs, run::recovery, timeline,
     },
-    exit::Exit,
 };
 
 // Separate from the public `EventsArgs`, which cannot gain fields.
@@ -98,7 +97,7 @@ pub(in crate::command) fn run(
         print_line(&format!(
             "{}  {}",
             overview::time(*at),
-            actors::unstable::stacks::printable(text)
+            actors::observer::stacks::printable(text)
         ));
     }
     if details.verbose {
@@ -109,7 +108,7 @@ pub(in crate::command) fn run(
             operations.iter().for_each(|line| print_line(&format!("    {line}")));
         }
     }
-    let stacks = of_kind(&log_lines, actors::unstable::stacks::KIND);
+    let stacks = of_kind(&log_lines, actors::observer::stacks::KIND);
     let incidents = Vec::from_iter(incidents.into_iter().map(|(incident, _)| incident));
     stacks::lines(&stacks, &incidents).iter().for_each(|line| print_line(line));
     Ok(Exit::Finished)

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use actors::unstable::JobRecord;
+use actors::agent::folder::record::JobRecord;
 use common::error::describe;
-use job::unstable::Event;
+use job::vocabulary::Event;
 
 use super::{no_job, records};
 use crate::command::{

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use actors::unstable::stacks::{Cause, Stacks, Thread, printable};
+use actors::observer::stacks::{Cause, Stacks, Thread, printable};
 use job::incident::Incident;
 
 /// The most frames shown for a thread, and the most workers named for a group.

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use anyhow::{Result, bail};
 use clap::Args;
 use config::{Config, gpu_machine, planned_gpu};
-use job::{
+use layouts::{
+    cost::{Conditions, Costs, Evaluation, GPUS, GpuModel, PER_GBIT, Speeds},
     estimate::{Rates, StepTime},
     mesh::Mesh,
-    unstable::cost::{Conditions, Costs, Evaluation, GPUS, GpuModel, PER_GBIT, Speeds},
 };
 
 use super::{InstanceType, Table, size};

@@ -1,6 +1,6 @@
 //! AWS's machine types with GPUs that the planner knows.
 
-use job::unstable::cost::GpuModel;
+use layouts::cost::GpuModel;
 
 #[derive(Clone, Copy)]
 pub(in crate::command) struct InstanceType {

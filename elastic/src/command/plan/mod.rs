@@ -20,12 +20,11 @@ use clap::Args;
 pub(super) use self::{
     cluster::ClusterArgs, cost::PriceArgs, input::Input, instance_type::InstanceType, sizes::Sizes,
 };
+use common::exit::Exit;
+
 use self::{cluster::Planned, totals::Totals};
 use super::{preflight, print, run::validation};
-use crate::{
-    cli::{PlanArgs, quantity},
-    exit::Exit,
-};
+use crate::cli::{PlanArgs, quantity};
 
 #[derive(Args)]
 pub(super) struct Plan {
@@ -202,7 +201,7 @@ fn one_size(input: &Input, options: &Options) -> Result<String> {
 }
 
 fn warn_of_waste(config: &config::Config, totals: &Totals) {
-    let costly = totals.validation.filter(|it| it.share > job::unstable::record::COSTLY_SHARE);
+    let costly = totals.validation.filter(|it| it.share > job::validations::COSTLY_SHARE);
     let validation = costly.map(|it| validation::warning(config, it.share));
     for warning in totals.epochs_warning(config).into_iter().chain(validation) {
         eprintln!("elastic: warning: {warning}");

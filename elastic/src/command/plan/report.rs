@@ -2,7 +2,7 @@
 //! micro-batches that it runs in a step, and a `round` is a group of them that runs together.
 
 use config::{Config, Field, memory_parts};
-use job::estimate::{best_interval, goodput, tree_cost};
+use layouts::estimate::{best_interval, goodput, tree_cost};
 use serde_json::json;
 
 use super::{

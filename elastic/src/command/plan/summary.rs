@@ -1,9 +1,8 @@
 //! The first lines of a plan: whether the job fits, how long it takes, and what it survives.
 
-use common::error::describe;
-use common::print::counted;
+use common::{error::describe, print::counted};
 use config::Config;
-use job::unstable::cost::{HEADROOM, PER_GBIT};
+use layouts::cost::{HEADROOM, PER_GBIT};
 
 use super::{Input, Options, Planned, Table, Totals, notice::NoticeEstimate, size, totals};
 use crate::{

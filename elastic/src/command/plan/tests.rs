@@ -1,5 +1,5 @@
 use common::error::describe;
-use job::estimate::Rates;
+use layouts::estimate::Rates;
 
 use super::*;
 use crate::command::{command_line, line::Command, parse::parse};

@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
 
 use anyhow::{Context, Result, anyhow, bail};
-use job::NodeId;
+use job_types::NodeId;
 
 use crate::launch::role;
 

@@ -3,14 +3,13 @@
 use std::path::Path;
 
 use anyhow::Result;
+use common::{console, exit::Exit};
 use config::{Keys, schema::Device::Auto};
 
 use super::{examples, setup};
 use crate::{
     cli::RunArgs,
     command::{ExitError, preflight, print},
-    console,
-    exit::Exit,
     launch::supervisor,
 };
 

@@ -2,31 +2,26 @@
 
 use std::path::{Path, PathBuf};
 
-use actors::{
-    agent::Outcome,
-    unstable::{Ended, JobRecord},
+use actors::agent::{Ended, Outcome, folder::record::JobRecord};
+use common::{
+    console::{self, out as say},
+    error::describe,
+    exit::Exit,
+    print::quoted,
 };
-use common::error::describe;
-use common::print::quoted;
 use config::{Config, RESULT_FOLDER};
 use job::{
-    NodeId, Step,
     failure::FailureKind,
-    state::Phase,
-    unstable::{
-        JobState,
-        record::{Condition, Overview, Score},
-    },
+    overview::{Condition, Overview},
+    state::{JobState, Phase},
+    validations::Score,
 };
+use job_types::{NodeId, Step};
 
 use super::recovery;
-use crate::{
-    command::{
-        checkpoint::{described, export_patiently},
-        fail, overview, timeline,
-    },
-    console::{self, out as say},
-    exit::Exit,
+use crate::command::{
+    checkpoint::{described, export_patiently},
+    fail, overview, timeline,
 };
 
 /// Prints the job's result and failures. Only a node with `ended.speaks` reports for the whole job.
@@ -281,12 +276,9 @@ fn indent(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use job::{
-        Era, Generation, JobId,
-        plan::Timestamp,
-        spec::{JobSpec, Sharding},
-        state::CheckpointRecord,
-    };
+    use job::{plan::Timestamp, spec::JobSpec, state::CheckpointRecord};
+    use job_types::{Era, Generation, JobId};
+    use layouts::Sharding;
 
     use super::*;
 

@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use common::{console, exit::Exit};
 use config::{
     Config, Resolved, Start,
     chat::Prompter,
@@ -16,7 +17,7 @@ use config::{
 };
 use datasets::{Corpus, Split, TokenFile, mixture};
 use hub::tokenizer::Tokenizer;
-use job::tokens::{self, Header, TOKENIZER_FILE};
+use job_types::tokens::{self, Header, TOKENIZER_FILE};
 use parking_lot::Mutex;
 use prepare::{
     cache,
@@ -24,7 +25,7 @@ use prepare::{
 };
 
 use super::{batch, epochs::last_step, fitted, reader::Choice, schedule};
-use crate::{command::ExitError, console, exit::Exit, launch::role};
+use crate::{command::ExitError, launch::role};
 
 /// Prepares the data, and sets the keys that follow from it. `standalone` is that flag's value.
 pub(super) fn prepare(resolved: &mut Resolved, standalone: Option<u32>) -> Result<(), ExitError> {
@@ -307,7 +308,7 @@ fn model_tokenizer(config: &Config) -> Result<Option<Tokenizer>> {
 fn check_tokenizers(config: &Config, entries: &[(f64, PathBuf)], start: &Start) -> Result<()> {
     let mut seen = Vec::new();
     let mut known = entries.iter().filter_map(|(_, path)| {
-        let description = crate::dataset::describe(path).ok()?.0.tokenizer;
+        let description = hub::tokenizer::describe(path).ok()?.0.tokenizer;
         (!seen.contains(&description)).then(|| seen.push(description))?;
         Some((path.display(), Tokenizer::of_dataset(path).ok()??))
     });
@@ -405,7 +406,7 @@ fn name(config: &Config, file: &TokenFile) -> String {
     let (path, cache) = (file.path(), std::path::absolute(cache_folder(config)));
     let is_cached = cache.is_ok_and(|cache| path.starts_with(cache));
     let folder = if is_cached { path.parent() } else { None };
-    let dataset = folder.and_then(|folder| crate::dataset::describe(folder).ok());
+    let dataset = folder.and_then(|folder| hub::tokenizer::describe(folder).ok());
     let sources = dataset.map(|(dataset, _)| dataset.sources).unwrap_or_default();
     let Some(first) = sources.first() else { return path.display().to_string() };
     let more = if sources.len() > 1 { " and further files" } else { "" };

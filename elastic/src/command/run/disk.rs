@@ -6,7 +6,8 @@ use anyhow::{Result, ensure};
 use common::print::{bytes, counted};
 use config::{Config, Resolved, Start, schema::Algorithm};
 use dcp::storage::is_url;
-use job::{Step, unstable::JobState};
+use job::state::JobState;
+use job_types::Step;
 
 const KEEP: &str = "checkpoint.keep_latest_k";
 
@@ -65,7 +66,7 @@ pub(super) fn warning(state: &JobState, mine: &Config, step: Step) -> Option<Str
     let folder = mine.checkpoint_folder();
     let free = free_bytes(&folder)?;
     let files: Vec<dcp::FileDigest> =
-        job::codec::decode(&state.checkpoints.get(&step)?.files).ok()?;
+        job_types::codec::decode(&state.checkpoints.get(&step)?.files).ok()?;
     let each: u64 = files.iter().map(|file| file.bytes).sum();
 
     let job: Config = serde_json::from_str(&state.spec.config).ok()?;

@@ -2,23 +2,19 @@
 //! signals, preemption notice and GPU fault that the node has seen. `Hold` is the marker of
 //! `elastic stop --hold`. A `Departure` is a stop because all nodes were drained or got a signal.
 
-use actors::{agent::Outcome, unstable::Ended};
+use actors::agent::{Ended, Outcome};
+use common::{console, exit::Exit};
 use config::Config;
 use job::{
-    NodeId,
     failure::FailureKind,
-    state::{Phase, Standing},
-    unstable::{
-        JobState,
-        record::{Overview, StopCause},
-    },
+    overview::Overview,
+    state::{JobState, Phase, Standing, StopCause},
 };
+use job_types::NodeId;
 
 use super::{closing, explosion, signals::Received};
 use crate::{
     command::{fail, hold::Hold},
-    console,
-    exit::Exit,
     launch::role,
 };
 
@@ -158,15 +154,16 @@ fn refusal(node: &NodeId, kind: FailureKind, why: &str, is_script: bool) -> (Exi
 
 #[cfg(test)]
 mod tests {
-    use job::{Era, Incarnation, StoreId, plan::Timestamp, unstable::Command};
+    use job::{plan::Timestamp, vocabulary::Command};
+    use job_types::{Era, Incarnation, StoreId};
 
     use super::*;
 
     fn spec() -> job::spec::JobSpec {
         let spec = serde_json::json!({
             "job": uuid::Uuid::nil(), "config": "", "config_digest": vec![0; 32], "min_nodes": 1,
-            "max_nodes": 2, "total_steps": 1, "sharding": job::spec::Sharding::Replicated,
-            "parallel": job::mesh::Parallel::default(), "max_failures": 1, "max_preemptions": 1,
+            "max_nodes": 2, "total_steps": 1, "sharding": layouts::Sharding::Replicated,
+            "parallel": layouts::mesh::Parallel::default(), "max_failures": 1, "max_preemptions": 1,
             "exact": true, "checkpoints": true, "keep_latest_k": 1, "encrypt_tensors": false,
             "authority": "", "join_secret": "",
         });

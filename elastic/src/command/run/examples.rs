@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use anyhow::anyhow;
-use common::print::print_line;
+use common::{console, exit::Exit, print::print_line};
 use config::{Context, Resolved};
 use datasets::mixture;
 
 use super::dataset;
-use crate::{cli::RunArgs, command::ExitError, console, exit::Exit};
+use crate::{cli::RunArgs, command::ExitError};
 
 pub(super) fn print(args: &RunArgs, count: usize) -> Result<Exit, ExitError> {
     let (fresh, hardware) = (args.fresh, args.hardware());

@@ -1,9 +1,9 @@
 //! A job that ends with an exploded loss is no success, but its weights are exported (DIV-2).
 
-use actors::{agent::Outcome, unstable::Ended};
+use actors::agent::{Ended, Outcome};
 use config::Config;
 use dcp::{Dir, Folder};
-use job::explosion::Rise;
+use job_types::explosion::Rise;
 use trajectory::spikes::{LossMonitor, Policy};
 
 use super::fresh::has_finished;

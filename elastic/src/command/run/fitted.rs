@@ -6,13 +6,14 @@
 use std::path::Path;
 
 use anyhow::{Result, bail};
+use common::console;
 use config::{Config, Resolved, Start};
 use datasets::TokenFile;
 use hub::{CONFIG_FILE, assets, left_out, weights};
-use job::model::Moe;
+use layouts::model::Moe;
 
 use super::{dataset, frozen, initial, schedule, validation};
-use crate::{console, launch::role};
+use crate::launch::role;
 
 const RATE: &str = "optimizer.lr";
 const WARMUP: &str = "lr_scheduler.warmup_steps";

@@ -15,10 +15,11 @@ use std::{
 
 use actors::agent::{
     Options,
+    folder::preparing::Preparations,
     restart::{self, FRESH_MARKER, has_job},
 };
-use actors::unstable::Preparations;
 use anyhow::{Context, Result, anyhow, bail};
+use common::console;
 use config::{
     Config, Hardware, Resolved, Scope, Start,
     startup::{Note, aside, latest_aside},
@@ -29,10 +30,10 @@ use dcp::{
 };
 use hub::{assets, folders::copy_aside};
 use job::timeouts::Timeouts;
-use transport::control::unstable::probe;
+use transport::control::probe;
 
 use super::{batch, dataset, frozen, initial};
-use crate::{command::remote, console};
+use crate::command::remote;
 
 const MAX_PROBED_ADDRESSES: usize = 8;
 

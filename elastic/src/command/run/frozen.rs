@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use anyhow::{Result, anyhow, bail};
+use common::console;
 use config::{BASE_FOLDER, Config};
 use dcp::{
     Checkpoint, Dir, Folder,
@@ -18,12 +19,9 @@ use super::{
     dataset,
     initial::{check, write_dcp},
 };
-use crate::{
-    command::{
-        bytes,
-        checkpoint::{Selected, has_adapters, is_model_key},
-    },
-    console,
+use crate::command::{
+    bytes,
+    checkpoint::{Selected, has_adapters, is_model_key},
 };
 
 /// Says where the weights came from, and that the folder is ours.
@@ -189,7 +187,7 @@ fn write(config: &Config, model: &dyn Source, continues: bool, folder: &Folder) 
     let is_partial = is_lost(config, folder);
     let is_ours = |name: &String| {
         name.ends_with(".distcp")
-            || name == dcp::unstable::INDEX_PARTS
+            || name == dcp::index::parts::INDEX_PARTS
             || is_partial && [".metadata", "XXH128SUMS"].contains(&name.as_str())
     };
     if !names.iter().any(|name| name == SOURCE_FILE) && !names.iter().all(is_ours) {

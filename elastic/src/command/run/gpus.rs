@@ -8,19 +8,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actors::unstable::{Leader, Vitals};
+use actors::agent::core::status::{Leader, Vitals};
 use anyhow::{Result, anyhow, bail};
-use common::error::describe;
-use config::Config;
-use config::driver;
-use job::{NodeId, unstable::hosts::Cause};
+use common::{console, error::describe, exit::Exit};
+use config::{Config, driver};
+use job::hosts::Cause;
+use job_types::NodeId;
 
 use super::unfit::cannot_train;
 use crate::{
     cli::RunArgs,
     command::{ExitError, doctor, usage},
-    console,
-    exit::Exit,
     launch::{self, role},
 };
 
@@ -71,7 +69,8 @@ impl DeadGpu {
         self.excluded_since = (is_stored && has_leader && state.stays_out(node))
             .then(|| self.excluded_since.unwrap_or_else(Instant::now));
         let has_lasted = self.excluded_since.is_some_and(|since| since.elapsed() > EXCLUSION_GRACE);
-        (actors::unstable::has_dead_gpu() || has_lasted).then_some(exclusion?.reason.clone())
+        (actors::agent::processes::health::has_dead_gpu() || has_lasted)
+            .then_some(exclusion?.reason.clone())
     }
 }
 
@@ -90,7 +89,7 @@ pub(super) fn assign(
         cannot_train(args, config, node, ExitError::new(Exit::DoNotRequeue, error))
     })?;
     if role().prints_notes() {
-        let gpus = crate::machine::gpu_count();
+        let gpus = config::machine::gpu_count();
         let used = nodes * workers;
         let unused = match nodes {
             1 => usage::unused_gpus("this machine", gpus, used as usize),

@@ -8,7 +8,7 @@
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use common::error::describe;
+use common::{console, error::describe};
 use config::{Config, RemoteWeights, Resolved, Start, import::RECIPE_ADVICE};
 use dcp::{
     Checkpoint, Dir, Dtype, FileDigest, Folder,
@@ -22,13 +22,10 @@ use hub::{
     saved::step_of,
     torchtitan, weights,
 };
-use job::model::{Declaration, Outline};
+use layouts::model::{Declaration, Outline};
 
 use super::{fresh, frozen};
-use crate::{
-    command::checkpoint::{FILE_BYTES, Lines, Selected, has_adapters, is_model_key, locked},
-    console,
-};
+use crate::command::checkpoint::{FILE_BYTES, Lines, Selected, has_adapters, is_model_key, locked};
 
 /// Copies what the job of this configuration starts from into a stage of `folder`.
 pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>> {
@@ -508,7 +505,7 @@ fn step(source: &dyn Source) -> Result<u64> {
 /// A Hugging Face model says what it is, if it has its `config.json`.
 fn same_model(json: &[u8], config: &Config) -> Result<()> {
     let model = hub::parse(json)
-        .and_then(|json| job::model::hugging_face::read(&json).map_err(anyhow::Error::msg));
+        .and_then(|json| layouts::model::hugging_face::read(&json).map_err(anyhow::Error::msg));
     let mut model = model.context(CONFIG_FILE)?;
     let (rows, wanted) = (&mut model.shape.vocab_size, config.model.vocab_size.unwrap_or(0));
     if *rows < wanted as usize {

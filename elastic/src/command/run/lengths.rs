@@ -9,9 +9,9 @@ use config::Config;
 use datasets::{
     Mixture, TokenFile,
     examples::{self, MASKED, STARTS},
-    unstable::used_tokens,
+    used_tokens,
 };
-use job::unstable::cost::Fill;
+use layouts::cost::Fill;
 use trajectory::permutation::Permutation;
 
 use super::{dataset, validation};

@@ -8,8 +8,8 @@ use std::{
     time::Duration,
 };
 
-use actors::observer::BackgroundWriter;
 use anyhow::{Context, Result};
+use appender::BackgroundWriter;
 
 /// A log is rotated once it is larger than this.
 const MAX_BYTES: u64 = 32 << 20;
@@ -20,10 +20,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Sends this process's log to `agent.log` and starts rotating.
 pub(super) fn start(folder: &Path) -> Result<()> {
     fs::create_dir_all(folder).map_err(|error| super::uncreatable(folder, &error))?;
-    appender::echo_warnings(|line| crate::console::err(&format!("elastic: {line}")));
+    appender::echo_warnings(|line| common::console::err(&format!("elastic: {line}")));
     let writer =
         BackgroundWriter::to_file(&folder.join("agent.log")).context("cannot start a thread")?;
-    crate::log::to(Arc::new(writer));
+    common::log::to(Arc::new(writer));
     let folder = folder.to_owned();
     let rotation = std::thread::Builder::new().name("log rotation".into()).spawn(move || {
         let mut was_failing = false;

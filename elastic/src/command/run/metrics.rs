@@ -4,10 +4,7 @@
 
 use std::{path::PathBuf, sync::atomic::AtomicU64, time::Duration};
 
-use actors::{
-    agent::{Request as Ask, Response as Answer},
-    unstable::admin::Status,
-};
+use actors::agent::{Request as Ask, Response as Answer, Status};
 use anyhow::{Result, anyhow};
 use config::Config;
 use hyper::{Request, StatusCode, body::Incoming};
@@ -113,7 +110,7 @@ fn job(registry: &mut Registry, status: &Status) {
 
     let nodes = Family::<Labels, Gauge>::default();
     for state in ["active", "leaving", "refused", "gone"] {
-        let of = |node: &&job::unstable::Node| standing(&node.standing) == state;
+        let of = |node: &&job::state::Node| standing(&node.standing) == state;
         let count = job.nodes.values().filter(of).count();
         nodes.get_or_create(&label("state", state)).set(i64::try_from(count).unwrap_or(i64::MAX));
     }

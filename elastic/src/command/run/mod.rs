@@ -53,11 +53,12 @@ mod watch;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow};
+use common::{console, exit::Exit};
 use config::Config;
-use job::NodeId;
+use job_types::NodeId;
 
 use super::fail;
-use crate::{cli::RunArgs, command::ExitError, console, exit::Exit, launch::role};
+use crate::{cli::RunArgs, command::ExitError, launch::role};
 
 /// Runs this node, or a group of nodes.
 fn run(args: RunArgs) -> Exit {
@@ -97,7 +98,7 @@ fn usage_error(error: impl Into<anyhow::Error>) -> Exit {
 }
 
 pub(super) fn node_folder(config: &Config, node: &NodeId) -> PathBuf {
-    actors::unstable::node_folder(Path::new(&config.job.dump_folder), node)
+    actors::agent::node_folder(Path::new(&config.job.dump_folder), node)
 }
 
 fn absolute(path: &Path) -> Result<PathBuf> {

@@ -2,11 +2,12 @@
 
 use std::{num::NonZero, path::Path};
 
-use actors::{agent::Options, unstable::announced};
+use actors::agent::{Options, folder::preparing::announced};
 use anyhow::Result;
+use common::{console, exit::Exit};
 use config::{Config, Resolved};
 use tokio::runtime::Runtime;
-use transport::collective::unstable::nccl_interface;
+use transport::collective::nccl_interface;
 
 use super::{
     batch::kept_micro_batches,
@@ -22,8 +23,6 @@ use super::{
 use crate::{
     cli::RunArgs,
     command::{fail, hold::Hold, usage},
-    console,
-    exit::Exit,
     launch::{
         allocation::Size,
         role,
@@ -126,7 +125,7 @@ fn choose_batch(config: &Config, size: Option<Size>, options: &mut Options) -> O
 /// Starts the logs in the node's folder, and records its GPUs and whether its token was given.
 fn prepare_folder(args: &RunArgs, config: &Config, folder: &Path) -> Result<(), Exit> {
     logs::start(folder).map_err(|error| unfit::exit(config, usage_error(error)))?;
-    usage::record_gpus(folder, if config.uses_gpus() { crate::machine::gpu_count() } else { 0 });
+    usage::record_gpus(folder, if config.uses_gpus() { config::machine::gpu_count() } else { 0 });
     if args.token.is_some() && !role().group().is_some_and(|group| group.has_generated_token) {
         join_line::mark_given(folder).map_err(usage_error)?;
     }

@@ -3,7 +3,8 @@
 use anyhow::Result;
 use common::{console, print::quoted};
 use config::{Config, Field};
-use job::{mesh::Mesh, model::PRETRAINED, unstable::JobState};
+use job::state::JobState;
+use layouts::{mesh::Mesh, model::PRETRAINED};
 
 use super::restart::Restart;
 use crate::{

@@ -7,12 +7,12 @@ use std::{
 
 use actors::agent::{Options, Proposal, Script};
 use anyhow::{Result, ensure};
-use common::error::describe;
+use common::{console, error::describe};
 use config::{
     Config, Resolved,
     schema::{Reduction, Scope, TensorTransport},
 };
-use job::NodeId;
+use job_types::NodeId;
 
 use super::{
     absolute,
@@ -21,7 +21,6 @@ use super::{
 };
 use crate::{
     cli::RunArgs,
-    console,
     launch::{
         allocation::{self, Allocation, Size},
         role,

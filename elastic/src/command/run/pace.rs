@@ -6,12 +6,9 @@ use std::{
 };
 
 use config::Config;
-use job::{
-    Era, Generation, Step,
-    mesh::Mesh,
-    report::Progress,
-    unstable::{JobState, record::Forecast},
-};
+use job::{report::Progress, state::JobState, validations::Forecast};
+use job_types::{Era, Generation, Step};
+use layouts::mesh::Mesh;
 
 use super::{lengths::Lengths, progress::clock};
 

@@ -5,7 +5,7 @@ use std::{io::ErrorKind, num::NonZeroU64, path::Path};
 
 use actors::agent::restart::{Policy, Previous};
 use anyhow::Result;
-use common::error::describe;
+use common::{console, error::describe, exit::Exit};
 use config::{
     Config, Resolved, Start,
     chat::Prompter,
@@ -23,11 +23,7 @@ use super::{
     lengths::Lengths,
     restart::Restart,
 };
-use crate::{
-    command::{ExitError, grouped, hold::Hold},
-    console,
-    exit::Exit,
-};
+use crate::command::{ExitError, grouped, hold::Hold};
 
 /// Raw files up to this size are tokenized, which takes a few seconds.
 const PREVIEW_BYTES: u64 = 8 << 20;
@@ -234,7 +230,7 @@ fn read_job(
 ) -> Result<Option<(Previous, Verdict)>> {
     let folder = fresh::folder(&resolved.config)?;
     folder.commits()?; // An unreadable folder would look empty.
-    let Some(job) = actors::unstable::previous_job(&folder) else { return Ok(None) };
+    let Some(job) = actors::agent::restart::previous(&folder) else { return Ok(None) };
     let verdict = check_job(&job, resolved, data, is_exact);
     Ok(Some((job, verdict)))
 }

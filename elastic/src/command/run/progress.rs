@@ -8,19 +8,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-pub(super) use actors::unstable::format_duration as clock;
-use actors::{agent::Options, unstable::Notice};
-use common::print::bytes;
+pub(super) use actors::agent::core::duration::format_duration as clock;
+use actors::agent::{Notice, Options};
+use common::{
+    console::{self, out as say},
+    print::bytes,
+};
 use config::{Config, schema::ComputePrecision};
 use job::{
-    NodeId,
     failure::FailureKind,
     report::Progress,
-    unstable::{
-        Event, JobState,
-        record::{COSTLY_SHARE, Forecast},
-    },
+    state::JobState,
+    validations::{COSTLY_SHARE, Forecast},
+    vocabulary::Event,
 };
+use job_types::NodeId;
 use tokio::{sync::mpsc, task::JoinHandle};
 
 use super::{
@@ -42,7 +44,6 @@ use super::{
 use crate::{
     cli::RunArgs,
     command::{timeline, usage::Usage},
-    console::{self, out as say},
     launch::{
         role,
         supervisor::{self, Report},

@@ -4,11 +4,12 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
+use common::console;
 use config::{Config, Start};
 use datasets::{Split, TokenFile};
 use prepare::{Reader, examples::Leeway};
 
-use crate::{command::ExitError, console, launch::role};
+use crate::{command::ExitError, launch::role};
 
 /// How a job prepares its raw files.
 pub(super) struct Choice<'a> {

@@ -8,14 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actors::unstable::stacks::printable;
+use actors::observer::stacks::printable;
 use job::{
-    incident::Incident,
+    incident::{Incident, Pause},
     plan::Purpose,
-    unstable::{
-        Event, JobState,
-        record::{Pause, StopCause},
-    },
+    state::{JobState, StopCause},
+    vocabulary::Event,
 };
 
 use crate::command::{counted, overview, timeline};
@@ -272,7 +270,8 @@ fn lost(incident: &Incident, pause: Pause) -> String {
 
 #[cfg(test)]
 mod tests {
-    use job::{Generation, NodeId, Step, plan::Timestamp, report::ResumeTiming};
+    use job::{plan::Timestamp, report::ResumeTiming};
+    use job_types::{Generation, NodeId, Step};
 
     use super::*;
 

@@ -7,7 +7,11 @@ use actors::agent::restart::{Policy, Previous, Revision};
 use anyhow::{Result, bail};
 use common::error::describe;
 use config::{Config, RECONFIGURE, Resolved};
-use job::{Step, failure::FailureKind, state::Phase, unstable::JobState};
+use job::{
+    failure::FailureKind,
+    state::{JobState, Phase},
+};
+use job_types::Step;
 
 use super::{
     batch::{self, kept_micro_batches},
@@ -271,7 +275,7 @@ impl Policy for Restart {
         self.revision(previous).map_err(describe)
     }
 
-    fn retries(&self, job: &job::unstable::JobState) -> bool {
+    fn retries(&self, job: &job::state::JobState) -> bool {
         matches!(job.failure(), Some(FailureKind::Diverged(_)))
             && serde_json::from_str(&job.spec.config).is_ok_and(|job: Config| job.may_roll_back())
     }

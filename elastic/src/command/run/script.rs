@@ -40,7 +40,6 @@ pub(super) fn share(stream: impl AsFd) -> Result<RawFd> {
 }
 
 /// Runs the worker, if an agent started this process as one.
-#[doc(hidden)]
 #[must_use]
 pub fn run_as_worker() -> Option<ExitCode> {
     std::env::var_os(CONSOLE).filter(|_| std::env::args_os().len() == 1)?;

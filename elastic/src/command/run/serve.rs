@@ -7,10 +7,10 @@ use std::{
 };
 
 use actors::{
-    agent::{Error as AgentError, Options, Outcome},
+    agent::{Ended, Error as AgentError, Options, Outcome},
     control_group::{self, StoreError},
-    unstable::Ended,
 };
+use common::exit::Exit;
 use job::{failure::FailureKind, state::Phase};
 
 use super::{
@@ -24,7 +24,6 @@ use super::{
 use crate::{
     cli::RunArgs,
     command::fail,
-    exit::Exit,
     launch::supervisor::{self, Report},
 };
 
@@ -56,8 +55,7 @@ pub(super) async fn serve(
     let metrics_server =
         listener.map(|listener| tokio::spawn(metrics::serve(listener, folder.clone())));
 
-    let served =
-        actors::unstable::serve(options, policy, stops, notices, watch.take_commands()).await;
+    let served = actors::agent::serve(options, policy, stops, notices, watch.take_commands()).await;
     let kind = served.as_ref().map_or(FailureKind::Other, |ending| ending.kind);
     let error_status = served.as_ref().err().map(|error| match error {
         // This node has another commit of a dataset than the job, which a restart mends.

@@ -3,9 +3,9 @@
 
 use std::path::Path;
 
-use actors::unstable::announced;
+use actors::agent::folder::preparing::announced;
 use anyhow::ensure;
-use common::error::describe;
+use common::{console, error::describe, exit::Exit};
 use config::{Config, Field, Resolved, driver::CPU_ADVICE, schema::Device};
 use transport::control::JoinToken;
 
@@ -13,8 +13,6 @@ use super::{dataset, fresh, gpus, initial, unfit, usage_error};
 use crate::{
     cli::RunArgs,
     command::{fail, hold::Hold, preflight, worker},
-    console,
-    exit::Exit,
     launch::role,
 };
 

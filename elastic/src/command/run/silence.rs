@@ -8,15 +8,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actors::unstable::{
-    Vitals,
+use actors::agent::core::{
     stall::{Alert, Change, MAX_TICK},
+    status::Vitals,
 };
-use common::print::bytes;
-use job::{Step, timeouts::Timeouts, unstable::Deadline};
+use common::{console, print::bytes};
+use job::{deadlines::Deadline, timeouts::Timeouts};
+use job_types::Step;
 
 use super::{progress::clock, watch::Watch};
-use crate::{command::heartbeat, console};
+use crate::command::heartbeat;
 
 /// The longest time between two calls of [`Silence::tick`].
 pub(super) const TICK: Duration = Duration::from_millis(500);

@@ -3,8 +3,9 @@
 use std::{fs, io, path::Path};
 
 use anyhow::{Context, Result, anyhow};
+use common::exit::Exit;
 use config::Resolved;
-use job::NodeId;
+use job_types::NodeId;
 
 use super::{
     closing, dataset, explosion, fitted, fresh, gpus, join_line, preemption, script, uncreatable,
@@ -13,7 +14,6 @@ use super::{
 use crate::{
     cli::RunArgs,
     command::ExitError,
-    exit::Exit,
     launch::{
         Group,
         supervisor::{self, Report},

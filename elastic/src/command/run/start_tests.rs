@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
 use actors::agent::restart::Policy;
-use common::error::describe;
+use common::{error::describe, exit::Exit};
 use config::{Config, Resolved, Start};
 use datasets::{Split, TokenFile};
 use dcp::{
@@ -14,7 +14,7 @@ use dcp::{
 };
 
 use super::{dataset, fresh, restart::Restart};
-use crate::{cli::RunArgs, command::hold::Hold, exit::Exit};
+use crate::{cli::RunArgs, command::hold::Hold};
 
 const PIN: &str = "owner/name@main=aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
 
@@ -323,7 +323,7 @@ fn res_1_a_node_that_has_waited_does_not_resume_a_job_that_was_put_on_hold_meanw
     let (job, _, first) = user.prepare("old", 1, "");
     user.record(&job, &first, Folders::Intact);
     let folder = job.checkpoint_folder();
-    let previous = actors::unstable::previous_job(&Folder::open(&folder).unwrap()).unwrap();
+    let previous = actors::agent::restart::previous(&Folder::open(&folder).unwrap()).unwrap();
     let mut resolved = RunArgs::default().load().unwrap();
     resolved.config = job;
     let policy = Restart {

@@ -10,17 +10,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actors::{agent::Outcome, unstable::Ended};
+use actors::agent::{Ended, Outcome};
 use config::Config;
 use job::{
-    NodeId, Step,
-    incident::{Incident, LastStep},
-    state::Phase,
-    unstable::{
-        JobState,
-        record::{Overview, Pause, Score},
-    },
+    incident::{Incident, LastStep, Pause},
+    overview::Overview,
+    state::{JobState, Phase},
+    validations::Score,
 };
+use job_types::{NodeId, Step};
 use serde::Serialize;
 
 #[derive(Debug, Serialize)]
@@ -43,7 +41,7 @@ struct Summary<'a> {
     best_validation: Option<Score>,
     /// A part of the productive time in `accounting`.
     validation_s: Option<f64>,
-    loss_explosion: Option<job::explosion::Rise>,
+    loss_explosion: Option<job_types::explosion::Rise>,
     /// Target tokens of all steps that count.
     tokens_seen: Option<u64>,
     /// Over the whole wall time of the job, lost time included.

@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 
 use appender::{Appender, LogFile};
 use config::Config;
-use job::{Era, Generation, plan::Timestamp, report::Progress, unstable::JobState};
+use job::{plan::Timestamp, report::Progress, state::JobState};
+use job_types::{Era, Generation};
 
 use super::pace::Measured;
 

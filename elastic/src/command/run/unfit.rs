@@ -5,17 +5,15 @@ use actors::{
     agent::{Error as AgentError, restart},
     control_group::{self, StoreError},
 };
-use common::error::describe;
+use common::{console, error::describe, exit::Exit};
 use config::Config;
-use job::NodeId;
+use job_types::NodeId;
 use nix::libc;
 
 use super::summary;
 use crate::{
     cli::RunArgs,
     command::{ExitError, fail},
-    console,
-    exit::Exit,
     launch::role,
 };
 

@@ -2,7 +2,7 @@
 
 use config::Config;
 use datasets::Corpus;
-use job::recompute::Recompute;
+use layouts::recompute::Recompute;
 
 /// The micro-batches of each validation, if so many samples are `held_out`.
 pub(in crate::command) fn micro_batches(config: &Config, held_out: u64) -> u64 {
@@ -29,7 +29,7 @@ pub(super) fn work(config: &Config) -> Option<f64> {
         return None;
     }
     let held_out = held_out(config, &super::dataset::open(config).ok()?)?;
-    let run = config.cost_model(job::mesh::Mesh::SOLO).ok()?.run;
+    let run = config.cost_model(layouts::mesh::Mesh::SOLO).ok()?.run;
     let recomputes = run.recompute != Recompute::Never && !config.recomputes_automatically();
     Some(micro_batches(config, held_out) as f64 / passes(config, recomputes))
 }

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use common::{exit::Exit, scratch::Scratch};
 use config::Config;
-use job::tokens::{Header, TRAIN_FILE, Width};
+use job_types::tokens::{Header, TRAIN_FILE, Width};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 

@@ -11,15 +11,14 @@ use std::{
 
 use anyhow::{Context, Result};
 use clap::Args;
-use config::Config;
-use config::machine;
-use engine::{Device, Engine, unstable::bench};
-use job::{
+use config::{Config, machine};
+use engine::{Device, Engine};
+use job_types::{
     Era, Generation, JobId, NodeId, Token,
-    peers::Host,
-    plan::{Shard, Source},
+    shard::{Shard, Source},
     shares::Shares,
 };
+use layouts::peers::Host;
 use transport::collective::{AbortHandle, Communicator, Listener, MeshSpec, Solo};
 use uuid::Uuid;
 
@@ -74,7 +73,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<()> {
     let host = config.host(node, mesh)?;
     if config.recomputes_automatically() {
         let recomputes = config.costs(mesh, config.planned_machine())?.price(mesh).recomputes;
-        engine::unstable::recompute_activations(&mut engine, recomputes);
+        engine::recompute_activations(&mut engine, recomputes);
     }
     if resilient {
         let deadline = Instant::now() + LIMIT;
@@ -113,7 +112,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<()> {
             update = prepared.elapsed();
         }
         // Background work must not run in the time of the next group.
-        bench::wait_for_peer_copy(&mut engine)?;
+        engine::bench::wait_for_peer_copy(&mut engine)?;
         let memory = watch.as_ref().map_or(0, Watch::most);
         say(&Seen { update: update.as_secs_f64(), memory })?;
     }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use job::model::NAMES;
+use layouts::model::NAMES;
 use serde::Serialize;
 
 use super::{

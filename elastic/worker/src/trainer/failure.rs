@@ -1,11 +1,9 @@
 //! Classifies the engine's errors for the worker's protocol.
 
 use actors::worker::TrainerError;
-use engine::{
-    Device, Engine,
-    unstable::{catch_out_of_memory, policy::Diverged},
-};
+use engine::{Device, Engine, catch_out_of_memory};
 use job::failure::FailureKind;
+use shards::policy::Diverged;
 
 use super::EngineTrainer;
 use crate::out_of_memory;
@@ -42,7 +40,7 @@ impl EngineTrainer {
 
     pub(super) fn failed(&self, error: engine::Error) -> TrainerError {
         use engine::Error::{Data, Ledger, Tokens};
-        if let Some(failure) = engine::unstable::out_of_memory(&error) {
+        if let Some(failure) = engine::out_of_memory(&error) {
             let is_on_device = failure.is_on_gpu || self.device == Device::Host;
             let layout = self.layout.as_ref().map(|(_, layout)| layout);
             let why = out_of_memory::explain(&failure, layout, &self.config);

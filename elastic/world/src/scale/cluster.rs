@@ -5,21 +5,20 @@ use std::time::Duration;
 
 use actors::agent::core::Identity;
 use job::{
-    Era, Generation, Incarnation, Step, WorkerId,
+    measurements::Meter,
+    report::{Position, Progress, Sealed, Usage},
+    supervised::{Supervised, record_message},
+    vocabulary::{FromWorker, Heartbeat},
+};
+use job_types::{Era, Generation, Incarnation, Step, WorkerId, health::Health};
+use layouts::{
+    Sharding,
+    cost::{Conditions, Costs, Machine, Model},
     estimate::{Estimator, GpuOptions},
-    health::Health,
     mesh::{Mesh, Parallel},
     model::{Footprint, find},
     peers::{Partners, Policy},
     recompute::Recompute,
-    report::{Position, Progress, Sealed, Usage},
-    spec::Sharding,
-    supervised::Supervised,
-    unstable::{
-        FromWorker, Heartbeat,
-        cost::{Conditions, Costs, Machine, Meter, Model},
-        supervised::record_message,
-    },
 };
 
 use super::{DIGESTS, FIRST, Figures, STEP, Scale};

@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use actors::unstable::worker::Input;
-use job::{Era, Generation, activity::Phase};
+use actors::worker::protocol::io::Input;
+use job::activity::Phase;
+use job_types::{Era, Generation};
 
 use super::{Happening, Micros, World};
 use crate::world::Event;

@@ -5,19 +5,12 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use actors::{
-    unstable::worker::Input,
-    worker::{
-        Applied,
-        protocol::{Failure, Operation, Output, Sample, SaveId},
-    },
+use actors::worker::{
+    Applied,
+    protocol::{Failure, Operation, Output, Sample, SaveId, io::Input},
 };
-use job::{
-    Step,
-    activity::Phase,
-    plan::{Restore, Shard},
-    report::{FinalReport, Usage},
-};
+use job::{activity::Phase, plan::Restore, report::Usage};
+use job_types::{Step, finish::FinalReport, shard::Shard};
 
 use super::{
     Happening, History, Micros, Place, World, WriteState, background::Background, mesh::What,

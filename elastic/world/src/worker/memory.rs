@@ -1,11 +1,8 @@
 //! Makes simulated workers run out of memory (MEM-1).
 
-use actors::{unstable::worker::Input, worker::protocol::Operation};
-use job::{
-    activity::Phase,
-    failure::FailureKind,
-    unstable::cost::{Retreat, Tradeoffs},
-};
+use actors::worker::protocol::{Operation, io::Input};
+use job::{activity::Phase, failure::FailureKind};
+use layouts::cost::{Retreat, Tradeoffs};
 
 use crate::world::World;
 

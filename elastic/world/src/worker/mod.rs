@@ -9,23 +9,24 @@ mod saves;
 mod shards;
 
 use actors::{
-    unstable::{
-        agent::{Death, Input as AgentInput, WorkerEvent},
-        worker::{Effect, Input},
-    },
+    agent::core::io::{Death, Input as AgentInput, WorkerEvent},
     worker::{
         Settings,
-        protocol::{BEATS_PER_SAMPLE, Failure, Protocol, SaveId},
+        protocol::{
+            BEATS_PER_SAMPLE, Failure, Protocol, SaveId,
+            io::{Effect, Input},
+        },
     },
 };
 use job::{
-    Era, Generation, Step,
     activity::Phase,
     failure::FailureKind,
-    plan::{Shard, WorkerRef},
+    plan::WorkerRef,
     report::Digests,
-    unstable::{FromWorker, JobState, ToWorker},
+    state::JobState,
+    vocabulary::{FromWorker, ToWorker},
 };
+use job_types::{Era, Generation, Step, shard::Shard};
 
 use crate::{
     gray::Process,
@@ -109,28 +110,24 @@ impl Worker {
 impl Worker {
     /// The shards of its state that it holds, peer copies included.
     #[must_use]
-    #[doc(hidden)]
     pub fn shards(&self) -> &[Shard] {
         &self.device.shards.held
     }
 
     /// Whether an injected fault killed it or its agent, or made it hang for ever.
     #[must_use]
-    #[doc(hidden)]
     pub fn is_faulty(&self) -> bool {
         self.faulty
     }
 
     /// When its latest write of a checkpoint ends.
     #[must_use]
-    #[doc(hidden)]
     pub fn writes_until(&self) -> Micros {
         self.device.writes_until
     }
 
     /// Every write that it has begun, oldest first.
     #[must_use]
-    #[doc(hidden)]
     pub fn writes(&self) -> &[(SaveId, WriteState)] {
         &self.device.writes
     }

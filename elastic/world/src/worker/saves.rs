@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use actors::{unstable::worker::Input, worker::protocol::SaveId};
+use actors::worker::protocol::{SaveId, io::Input};
 use dcp::{ShardWriter, Value};
 
 use super::{History, World};
 
 /// What has become of a worker's write of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "only reachable through `unstable`")]
 pub enum WriteState {
     Running,
     Stored,

@@ -1,11 +1,14 @@
 //! The shards that a simulated device holds, peer copies included.
 
-use job::{
+use job::plan::{Member, Plan, Purpose};
+use job_types::{
     Generation,
     health::Health,
+    shard::{Shard, Tolerance},
+};
+use layouts::{
     mesh::Mesh,
-    peers::{Host, Partners, Policy, Tolerance},
-    plan::{Member, Plan, Purpose, Shard},
+    peers::{Host, Partners, Policy},
 };
 
 #[derive(Debug, Default)]

@@ -479,6 +479,12 @@ const GPT2_INNER: [Row; 12] = [
     ("mlp.c_proj.bias", &["feed_forward.w2.bias"], false),
 ];
 
+/// Translates the parameter name `own` to Hugging Face's. `extra` maps further tensors of a layer.
+#[must_use]
+pub fn hugging_face_name(family: Family, own: &str, extra: &'static [Row]) -> Option<String> {
+    family.hf_name(own, extra).map(|(name, ..)| name)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

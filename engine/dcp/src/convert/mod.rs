@@ -31,18 +31,18 @@
 
 mod average;
 mod cast;
-pub(crate) mod composed;
+pub mod composed;
 mod dcp;
-pub(crate) mod dequantize;
+pub mod dequantize;
 mod diff;
 mod error;
 pub mod experts;
 mod fresh;
 pub mod hugging_face;
 pub mod litgpt;
-pub(crate) mod omitted;
+pub mod omitted;
 mod pieces;
-pub(crate) mod reader;
+pub mod reader;
 mod safetensors;
 mod torch;
 mod views;

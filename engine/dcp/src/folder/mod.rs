@@ -39,7 +39,7 @@
 //! `quarantine-<stage>` beside it.
 
 mod error;
-pub(crate) mod history;
+pub mod history;
 mod ledger;
 mod publish;
 mod quarantine;

@@ -30,7 +30,6 @@ impl Folder {
     }
 
     /// Whether a checkpoint is in quarantine, according to `names`, a listing of the folder.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_quarantined(&self, commit: &Commit, names: &[String]) -> bool {
         match self.root.storage().renames() {

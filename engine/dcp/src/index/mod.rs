@@ -3,7 +3,7 @@
 //! headers of safetensors files make an index of the same kind.
 
 mod find;
-pub(crate) mod parts;
+pub mod parts;
 pub(crate) mod read;
 pub(crate) mod safetensors;
 mod scan;

@@ -5,11 +5,11 @@
 //! threads fill parts of it without sharing any. Every shard that a target needs
 //! whole is checked against its CRC-32 on the way, which PyTorch never does.
 
-pub(crate) mod check;
+pub mod check;
 pub mod convert;
 mod copy;
 mod plan;
-pub(crate) mod prefetch;
+pub mod prefetch;
 pub(crate) mod session;
 
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -37,7 +37,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-pub(crate) mod cancel;
+pub mod cancel;
 mod pool;
 mod snapshot;
 

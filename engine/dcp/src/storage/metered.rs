@@ -17,7 +17,6 @@ use super::{
 
 /// What was read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Traffic {
     /// Listings, opened files and reads.
     pub requests: u64,

@@ -30,7 +30,7 @@ mod beneath;
 mod local;
 mod metered;
 mod remote;
-pub(crate) mod stall;
+pub mod stall;
 
 use std::fmt;
 use std::io;
@@ -42,7 +42,6 @@ use crate::error::Error;
 
 use appender::hide_passwords;
 pub use local::Local;
-#[doc(hidden)]
 pub use metered::{Metered, Traffic};
 pub use remote::{Remote, outlast_outages, report_waits, take_outage};
 use stall::Reading;
@@ -96,7 +95,8 @@ fn count_transfer(bytes: usize) {
 }
 
 /// Unlike [`bytes_transferred`], it counts neither reads nor retried requests.
-pub(crate) fn write_count() -> u64 {
+#[must_use]
+pub fn write_count() -> u64 {
     WRITTEN.load(Ordering::Relaxed)
 }
 
@@ -128,7 +128,6 @@ pub trait Storage: fmt::Debug + Send + Sync {
 
     /// Fills `into` from a file that is not open, and returns the file's length. In a bucket,
     /// that is one request.
-    #[doc(hidden)]
     fn read_range(&self, key: &str, at: u64, into: &mut [u8]) -> io::Result<u64> {
         let object = self.open(key)?;
         object.read_at(at, into).map(|()| object.len())
@@ -216,7 +215,6 @@ pub trait Storage: fmt::Debug + Send + Sync {
     ///
     /// # Errors
     /// When the storage refuses.
-    #[doc(hidden)]
     fn remove_file(&self, key: &str) -> io::Result<()> {
         self.remove(key)
     }
@@ -477,7 +475,6 @@ impl Dir {
     ///
     /// # Errors
     /// [`Error::Io`]
-    #[doc(hidden)]
     pub fn remove_file(&self, name: &str) -> Result<(), Error> {
         self.told("remove", name, self.storage.remove_file(&self.key_of(name)))
     }

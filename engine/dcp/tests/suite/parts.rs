@@ -3,14 +3,17 @@
 //! `index-v1.parts` is what [`save`] wrote, and `index-v1.tail` has the position and the bytes of
 //! the end of its `.metadata`. Later versions must still read them: never record them again.
 
-use std::fs;
-use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::{fs, os::unix::fs::FileExt, path::Path};
 
-use dcp::convert::{self, Source};
-use dcp::storage::Metered;
-use dcp::unstable::{INDEX_PARTS, Prefetch, open_part_in, read_merged};
-use dcp::{Checkpoint, Dtype, Region, ShardWriter, Value, write_index};
+use dcp::{
+    Checkpoint, Dtype, Region, ShardWriter, Value,
+    convert::{self, Source, reader::read_merged},
+    index::parts::INDEX_PARTS,
+    load::prefetch::Prefetch,
+    partial::open_part_in,
+    storage::Metered,
+    write_index,
+};
 
 use crate::support::{Tensor, path};
 

@@ -164,7 +164,7 @@ fn a_cancelled_write_fails_and_the_next_one_works() {
     snapshot
         .tensor("w", &path("w"), Dtype::U8, &SHAPE, &Region::whole(&SHAPE), &[1; BYTES])
         .unwrap();
-    dcp::unstable::cancel_write("7-2-9".into());
+    dcp::staging::cancel::cancel_write("7-2-9".into());
     let error = snapshot.write(&folder.stage("7-2-9"), 0).unwrap_err();
     assert!(error.to_string().contains("cancelled"), "{error}");
     snapshot.write(&folder.stage("7-3-9"), 0).unwrap();

@@ -1,5 +1,7 @@
 //! Evaluates one layout on given nodes: its memory, traffic, step time and fault tolerance.
 
+use job_types::shard::Tolerance;
+
 use super::{
     Candidate, Costs, HEADROOM, HOST_COPY, Model, Node, Speeds, USABLE_HOST, machine_ranks, order,
     zone_numbers,
@@ -14,7 +16,7 @@ use crate::{
         wire::Wire,
     },
     mesh::Mesh,
-    peers::{Host, Partners, Policy, Tolerance},
+    peers::{Host, Partners, Policy},
     recompute::Recompute,
 };
 

@@ -1,9 +1,10 @@
+use job_types::shares::Shares;
+
 use super::*;
 use crate::{
     estimate::{Estimator, GpuOptions},
     model::{Footprint, find},
     recompute::Recompute,
-    shares::Shares,
 };
 
 /// A model in bfloat16 on GPUs under `auto`.
@@ -165,12 +166,12 @@ fn bfloat16_sums_are_suggested_on_a_slow_network_only() {
 fn aligned_shares_take_no_more_turns_and_have_fewer_pieces() {
     let pieces = |of: &Shares| (0..of.ranks()).map(|at| of.pieces(at).len()).max().unwrap();
     assert_eq!(
-        [Shares::even(2048, 22), crate::shares::aligned(2048, 22, 8)].each_ref().map(pieces),
+        [Shares::even(2048, 22), job_types::shares::aligned(2048, 22, 8)].each_ref().map(pieces),
         [10, 2]
     );
     for total in 0..200_u32 {
         for (groups, size) in (1..12).flat_map(|groups| [1, 2, 3, 8].map(|size| (groups, size))) {
-            let shares = crate::shares::aligned(total, groups, size);
+            let shares = job_types::shares::aligned(total, groups, size);
             let most = (0..shares.ranks()).map(|at| shares.of(at).len() as u32).max().unwrap();
             assert_eq!(
                 (shares.total(), most.div_ceil(size)),

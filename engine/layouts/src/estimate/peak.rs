@@ -4,11 +4,10 @@
 //! A rank computes one micro-batch per *turn*. Gradients are added in a fixed tree, so it holds a
 //! *partial sum* for each subtree in the `covering` of its micro-batches so far.
 
+use job_types::shares::covering;
+
 use super::{Estimator, F32, GpuOptions, IDLE_WEIGHTS, Memory, attention::SMS};
-use crate::{
-    Sharding, mesh::Mesh, pipeline::Schedule, recompute::Keeps, shares::covering,
-    stragglers::Workload,
-};
+use crate::{Sharding, mesh::Mesh, pipeline::Schedule, recompute::Keeps, stragglers::Workload};
 
 /// Bounds on the search for the rank and turn with the most partial sums.
 pub(super) const SEARCHED_RANKS: usize = 16;

@@ -3,12 +3,13 @@
 
 use std::cell::LazyCell;
 
+use job_types::shares::covering;
+
 use super::{Estimator, F32, GpuOptions, Memory, attention::SMS, peak};
 use crate::{
     mesh::Mesh,
     recompute::Keeps,
     scatter::{self, Wave},
-    shares::covering,
     stragglers::Workload,
 };
 
@@ -72,7 +73,7 @@ impl Estimator {
         let Workload { shares, idle } = self.even(mesh);
         let replicas = shares.ranks().min(peak::SEARCHED_RANKS);
         let counts = (0..replicas).map(|at| shares.of(at).len() as u32);
-        Workload { shares: crate::shares::uneven(&Vec::from_iter(counts)), idle }
+        Workload { shares: job_types::shares::uneven(&Vec::from_iter(counts)), idle }
     }
 
     pub(super) fn sampled_rounds(

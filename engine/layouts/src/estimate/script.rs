@@ -1,6 +1,7 @@
 //! The memory of a rank that trains a Python script's model. A *round* of micro-batches shares each
 //! all-gather, and each *wave* in it a reduce-scatter. `mesh.cuts()` is the number of shards.
 
+use job_types::shares::{Shares, covering};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -12,7 +13,6 @@ use crate::{
     mesh::Mesh,
     recompute::Keeps,
     scatter::{self, Wave},
-    shares::{Shares, covering},
     stragglers::Workload,
 };
 

@@ -37,7 +37,6 @@ const HIDING_TOKENS: f64 = 2048.0;
 
 /// What a GPU and its links sustain: FLOP/s, bytes/s and seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-#[non_exhaustive]
 pub struct Rates {
     /// Matmuls of 16-bit floats.
     pub matmul: f64,
@@ -178,7 +177,6 @@ impl Step {
 
 /// The seconds of a step, by what the GPU does or waits for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-#[non_exhaustive]
 pub struct StepTime {
     /// Linear layers.
     pub matmuls: f64,

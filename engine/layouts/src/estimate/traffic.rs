@@ -3,6 +3,8 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
+use job_types::shares::covering;
+
 use super::{
     Estimator, F32, GpuOptions, IDLE_WEIGHTS, Traffic,
     estimator::Chunk,
@@ -14,9 +16,7 @@ use crate::{
     model::Footprint,
     pipeline::{Action, Pass, Schedule},
     recompute::Keeps,
-    scatter::{self, Teams, Wave},
-    shares::covering,
-    unstable::all_reduce_groups,
+    scatter::{self, Teams, Wave, teams::all_reduce_groups},
 };
 
 /// Waves are sampled beyond this many for all ranks together.

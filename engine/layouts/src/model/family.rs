@@ -40,7 +40,6 @@ pub struct Family {
     /// The forward pass.
     pub block: Block,
     /// Its norms and its activation.
-    #[doc(hidden)]
     pub variant: Variant,
     /// Its `config.json` and tensor names in transformers.
     pub hugging_face: Format,

@@ -2,7 +2,7 @@
 //! changes the computation is either honored or refused by name.
 
 mod rope;
-pub(crate) mod tying;
+pub mod tying;
 
 use serde_json::{Value, json};
 
@@ -32,7 +32,6 @@ pub struct Format {
 
 /// What a `config.json` says.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Pretrained {
     /// The architecture and its sizes.
     pub shape: Shape,
@@ -43,7 +42,6 @@ pub struct Pretrained {
     /// Dropout probabilities other than zero, as `key = value`.
     pub dropout: Vec<String>,
     /// transformers loads the file as a multimodal model, whose layers have other names.
-    #[doc(hidden)]
     pub is_nested: bool,
 }
 

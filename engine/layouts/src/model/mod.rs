@@ -6,7 +6,7 @@
 
 mod deepseek_v3;
 mod dimension;
-pub(crate) mod extensions;
+pub mod extensions;
 mod family;
 mod features;
 mod footprint;
@@ -29,7 +29,7 @@ mod qwen2;
 mod qwen3;
 mod qwen3_moe;
 mod smollm3;
-pub(crate) mod variant;
+pub mod variant;
 
 use serde::{Deserialize, Serialize};
 

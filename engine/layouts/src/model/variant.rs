@@ -4,7 +4,6 @@ use super::{Declaration, Initial, Outline, Shape, Split};
 
 /// What all models of a family with [`Block::Llama`](super::Block::Llama) have, and no key changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Variant {
     /// `attention_norm` and `ffn_norm` normalize the inputs of the two sublayers.
     pub pre_norms: bool,

@@ -6,10 +6,10 @@
 //! - A wave's sums reach the shards' owners in up to three [`Hop`]s: within a node, within about
 //!   √nodes nodes, and between those ([`Teams`]).
 //!
-//! Every addition joins two siblings of the [tree](crate::tree), so no choice here changes a bit.
+//! Every addition joins two siblings of the [tree](job_types::tree), so no choice here changes a bit.
 
-pub(crate) mod route;
-pub(crate) mod teams;
+pub mod route;
+pub mod teams;
 #[cfg(test)]
 mod tests;
 
@@ -23,7 +23,6 @@ pub use self::{
 
 /// Consecutive micro-batches, of which each data-parallel rank has at most one subtree.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Wave {
     /// The micro-batches of all ranks in this wave.
     pub micro_batches: Range<u32>,

@@ -7,15 +7,15 @@
 
 use std::ops::Range;
 
-use super::{Teams, Wave};
-use crate::{
+use job_types::{
     shares::{Shares, cover},
     tree::Counter,
 };
 
+use super::{Teams, Wave};
+
 /// How a wave's gradients reach their owners, for one rank.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Route {
     /// The micro-batches whose gradient sum this rank contributes. The range may be empty.
     pub own: Range<u32>,
@@ -30,7 +30,6 @@ pub struct Route {
 /// The n-th all-to-all moves each sender's n-th sum. What arrives, end to end, is a matrix: it has
 /// a row for each team that sent a sum, with the elements of the shards [`Self::after`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Hop {
     /// The shards of this rank's sums before the hop.
     pub before: Range<u32>,
@@ -48,7 +47,6 @@ pub struct Hop {
 
 /// What travels to or from a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Transfer {
     /// Its rank in the FSDP group.
     pub peer: u32,
@@ -60,7 +58,6 @@ pub struct Transfer {
 
 /// Rows that are the equal parts of one subtree, and that one kernel adds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Sum {
     /// The context-parallel rank that computed them. Sums of different ones stay apart.
     pub lane: u32,

@@ -4,11 +4,12 @@
 
 use std::ops::Range;
 
+use job_types::shares::covering;
+
 use super::Wave;
 use crate::{
     Sharding,
     mesh::{Mesh, Place},
-    shares::covering,
 };
 
 /// Up to this many nodes exchange their sums directly.

@@ -1,9 +1,10 @@
 use std::collections::BTreeSet;
 
+use job_types::{shares::cover, tree::Counter};
 use proptest::prelude::*;
 
 use super::*;
-use crate::{mesh::Mesh, shares::cover, tree::Counter};
+use crate::mesh::Mesh;
 
 fn fsdp(shards: u32) -> Mesh {
     Mesh { shards, sharded: true, ..Mesh::SOLO }

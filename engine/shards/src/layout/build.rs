@@ -2,9 +2,9 @@
 
 use std::collections::HashSet;
 
-use layouts::model::Moe;
+use layouts::model::{Declaration, Moe, Split};
 
-use super::{Declaration, Layout, Param, Split, lanes::part_of};
+use super::{Layout, Param, lanes::part_of};
 use crate::aligned::LINE;
 
 /// Why a model's parameters cannot be laid out.
@@ -58,13 +58,11 @@ impl Layout {
     }
 
     /// Like [`Self::new`], but flattens 3-D parameters, so that shards may split at any matrix row.
-    #[doc(hidden)]
     pub fn stacked(declarations: impl IntoIterator<Item = Declaration>) -> Result<Self, Error> {
         Self::build(declarations, /* lanes */ 1, 1, |param| !param.shape.contains(&0))
     }
 
     /// Sets [`Param::balance_step`] on the load-balancing biases of MoE layers.
-    #[doc(hidden)]
     pub fn with_balance_step(mut self, step: Option<f64>) -> Self {
         for param in self.params.iter_mut().filter(|param| Moe::is_balance_bias(&param.name)) {
             param.balance_step = step.map(|step| step as f32);

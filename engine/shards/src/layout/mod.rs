@@ -17,16 +17,16 @@
 //! a shard has whole rows of each parameter, as checkpoints require (CKPT-2).
 
 mod blocks;
-pub(crate) mod build;
+pub mod build;
 mod cuts;
-pub(crate) mod lanes;
+pub mod lanes;
 mod param;
 #[cfg(test)]
 mod tests;
 
 use std::ops::Range;
 
-pub use layouts::model::{Declaration, Initial, Split};
+use layouts::model::Split;
 
 pub use self::{blocks::BLOCK_ELEMENTS, build::Error, cuts::Slice, param::Param};
 pub use crate::aligned::AlignedBuffer;
@@ -48,8 +48,7 @@ impl Layout {
         self.lanes
     }
 
-    /// Number of tensor-parallel groups; see [`crate::unstable::expert_parallel_layout`].
-    #[doc(hidden)]
+    /// Number of tensor-parallel groups; see [`crate::layout::build::expert_parallel_layout`].
     #[must_use]
     pub fn batches(&self) -> usize {
         self.batches
@@ -87,7 +86,6 @@ impl Layout {
     }
 
     /// For each tied parameter of a lane, the buffer range of its target and its own range.
-    #[doc(hidden)]
     pub fn ties(&self, lane: usize) -> Vec<(Range<usize>, Range<usize>)> {
         let params = self.lane(lane);
         let place = |name: &str| params.iter().find(|param| param.name == name).map(Param::range);

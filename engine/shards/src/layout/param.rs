@@ -2,7 +2,9 @@
 
 use std::ops::Range;
 
-use super::{BLOCK_ELEMENTS, Initial, Split};
+use layouts::model::{Initial, Split};
+
+use super::BLOCK_ELEMENTS;
 
 /// A lane's part of a parameter, with its position in the flat buffer.
 #[derive(Clone, Debug, PartialEq)]
@@ -34,7 +36,6 @@ pub struct Param {
     /// The number of experts, if their matrices are flattened into one so that shards can split it.
     pub(crate) experts: Option<usize>,
     /// For an expert bias, its change in a step. Its gradient is the experts' excess load.
-    #[doc(hidden)]
     pub balance_step: Option<f32>,
 }
 
@@ -75,7 +76,6 @@ impl Param {
     }
 
     /// The shape that checkpoints and digests have.
-    #[doc(hidden)]
     #[must_use]
     pub fn declared_shape(&self) -> Vec<usize> {
         match self.experts {
@@ -85,7 +85,6 @@ impl Param {
     }
 
     /// The number of distinct parts that the parameter is split into. Further lanes repeat them.
-    #[doc(hidden)]
     #[must_use]
     pub fn parts(&self) -> usize {
         self.parts
@@ -124,7 +123,6 @@ impl Param {
     }
 
     /// Elements of a block; the last one may be shorter.
-    #[doc(hidden)]
     pub fn block_elements(&self) -> usize {
         let row = self.row_elements().max(1);
         row * (BLOCK_ELEMENTS / row).max(1)

@@ -9,7 +9,7 @@
 
 use std::ops::Range;
 
-use layouts::{shares::TreeNode, tree};
+use job_types::{shares::TreeNode, tree};
 pub use trajectory::clip_coefficient as coefficient;
 
 use crate::layout::Layout;
@@ -87,8 +87,9 @@ fn squares(values: &[f32]) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use layouts::model::{Declaration, Initial, Split};
+
     use super::*;
-    use crate::layout::{Declaration, Initial, Split};
 
     fn layout() -> Layout {
         let shapes: [&[usize]; 6] = [&[256, 128], &[128], &[3, 5000], &[], &[0], &[123, 45]];

@@ -2,5 +2,5 @@
 
 pub mod adamw;
 pub mod clip;
-pub(crate) mod element_wise;
+pub mod element_wise;
 pub mod sgd;

@@ -3,7 +3,7 @@
 
 pub(crate) mod wide;
 
-use layouts::unstable::{Launch, TILE};
+use layouts::estimate::attention::{Launch, TILE};
 use tch::{Device, Kind, Tensor};
 
 use crate::{

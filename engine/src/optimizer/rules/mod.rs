@@ -1,6 +1,6 @@
 //! The engine's [`Optimizer`] trait, and the choice of an optimizer for each parameter.
 //!
-//! Element-wise optimizers come from the table in [`shards::unstable::optimizer`]. Any other is a
+//! Element-wise optimizers come from the table in [`shards::optimizer::element_wise`]. Any other is a
 //! file here that implements [`Optimizer`], and an arm in [`Optimizers::new`].
 
 mod muon;
@@ -9,14 +9,18 @@ use std::fmt::Debug;
 
 use dcp::Value;
 use job_types::optimizer::ParamGroup;
-use shards::unstable::optimizer::{self as table, ElementWise, Hyperparameters, MOMENTS};
+use shards::{
+    layout::{Layout, Param},
+    optimizer::{
+        adamw::Update,
+        element_wise::{ElementWise, Hyperparameters, MOMENTS},
+    },
+};
 use tch::Tensor;
 
-use super::Update;
 use crate::{
     config,
     device::{Flat, threads},
-    layout::{Layout, Param},
     model::Error,
 };
 
@@ -84,8 +88,9 @@ impl Optimizers {
     pub(crate) fn new(config: &config::Optimizer, layout: &Layout) -> Result<Self, config::Error> {
         let invalid = |key, value, rule| config::Error::Invalid { key, value, rule };
         type Choose<'a> = &'a dyn Fn(&mut Settings) -> Box<dyn Optimizer>;
-        let (state, choose): (_, Choose) = match table::find(&config.name) {
-            Some(row @ &table::Row { build: Some(build), .. }) => (
+        let (state, choose): (_, Choose) = match shards::optimizer::element_wise::find(&config.name)
+        {
+            Some(row @ &shards::optimizer::element_wise::Row { build: Some(build), .. }) => (
                 // SGD's checkpoints and digests have a second moment of zeros.
                 if row.name == "SGD" { MOMENTS } else { row.state },
                 &move |settings| Box::new(build(&settings.hyperparameters)),

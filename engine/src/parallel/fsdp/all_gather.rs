@@ -9,6 +9,7 @@ use std::{
 };
 
 use job_types::shard::Shard;
+use shards::layout::{Layout, Param, Slice};
 use tch::{Device, Kind, Tensor};
 use transport::collective::Pending;
 
@@ -17,7 +18,6 @@ use crate::{
     Error,
     device::Flat,
     ffi,
-    layout::{Layout, Param, Slice},
     model::{self, Chain},
     parallel::{
         groups::Comms,
@@ -134,7 +134,7 @@ impl Buckets {
     /// The layout entry with the master weights of parameter `index`: another lane's, if dense.
     pub(super) fn master_of(&self, index: usize) -> &Param {
         let own = &self.layout().params()[index];
-        let stored = self.layout().lane(shards::unstable::dense_lane(self.layout(), own.lane));
+        let stored = self.layout().lane(shards::layout::lanes::dense_lane(self.layout(), own.lane));
         let is_dense = self.placement.is_dense(self.shard, &own.range());
         if is_dense { &stored[index % stored.len()] } else { own }
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use job_types::shard::Shard;
 use layouts::model::Float8Recipe;
+use shards::layout::Param;
 use tch::{Device, Kind};
 use transport::collective::Reduce;
 
@@ -11,7 +12,6 @@ use super::all_gather::Buckets;
 use crate::{
     Config, Error,
     device::Flat,
-    layout::Param,
     model::{self, Chain},
     parallel::{groups::Comms, sharding::Placement},
     params::{base::Base, sharded::Sharded},

@@ -3,11 +3,11 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
+use shards::layout::{Layout, Slice};
 use tch::{Kind, Tensor};
 
 use crate::{
     device::{Flat, cuda, fused::Kernels},
-    layout::{Layout, Slice},
     model::Error,
     quantize::float8::{E4M3, quantize},
 };

@@ -11,7 +11,6 @@ mod compute;
 mod float8;
 pub(crate) mod rounds;
 
-pub(crate) use shards::reduce_scatter::Splits;
 
 pub(crate) use self::{
     compute::ComputeWeights,

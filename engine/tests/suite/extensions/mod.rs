@@ -80,12 +80,12 @@ fn check_meshes(
             generation(&config, layout.2, engines(&config, layout.2), |engine, comm| {
                 train(engine, comm, Step(2))
             });
-        let loss = engine::unstable::last_loss(&ranks.remove(1)).unwrap();
+        let loss = engine::last_loss(&ranks.remove(1)).unwrap();
         let (sources, receivers) = seal(&ranks, after);
         ranks.extend(engines(&config, receivers.len()));
         let mut ranks = generation(&config, after, ranks, |engine, comm| {
             engine.sync(comm, &sources, &receivers, deadline()).unwrap();
-            assert_eq!(engine::unstable::last_loss(engine), Some(loss));
+            assert_eq!(engine::last_loss(engine), Some(loss));
             train(engine, comm, Step(3));
         });
         let saved = folder.path().join("saved");

@@ -341,7 +341,6 @@ pub trait Communicator: Send {
 
     /// Used by `start`. While the receiver lives, a stream-ordered backend sends a guard for
     /// each operation, and compute waits for the operation only once its guard is dropped.
-    #[doc(hidden)]
     fn defer_waits(&mut self, _guards: Sender<Box<dyn Send>>) {}
 
     /// Queues work behind all calls made so far; later calls come after it. It

@@ -46,7 +46,6 @@ struct Message<'a> {
 
 /// One rank's result and cost in a simulated routed collective, for benchmarks of large meshes.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Rehearsal {
     /// The result, by sender.
     pub received: Vec<Vec<u8>>,

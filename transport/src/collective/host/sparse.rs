@@ -15,7 +15,6 @@ const ALWAYS_FULL: usize = 16;
 
 /// Which pairs of ranks a mesh and its subgroups connect at the start. All ranks must agree.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Topology {
     /// All pairs, for tensors in host memory.
     #[default]

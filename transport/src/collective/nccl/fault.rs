@@ -14,7 +14,6 @@ static DEVICES: Mutex<Vec<Weak<Device>>> = Mutex::new(Vec::new());
 /// error. Every later call in that context fails, and its memory is lost.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("GPU {device} had an error that only a new process cures: {description}")]
-#[non_exhaustive]
 pub struct GpuFault {
     /// The number of the GPU in this process.
     pub device: u32,

@@ -155,7 +155,6 @@ impl Gpu {
 
     /// Whether the driver is a test double that computes nothing. The checks of kernels then expect
     /// zeros. Only the driver can say so, so no setting or variable weakens them on a real GPU.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_double_of_zeros(&self) -> bool {
         self.context.device.is_double_of_zeros()

@@ -199,9 +199,8 @@ fn every_flipped_bit_of_a_hello_is_noticed() {
 #[test]
 fn a_watch_sees_a_peer_leave_and_keeps_no_connection_open() {
     let mut meshes = with_listeners(&pair_of_listeners(), 1, |mesh, _| mesh);
-    let watches = Vec::from_iter(
-        meshes.iter().map(|mesh| crate::collective::unstable::PeerWatch::new(mesh).unwrap()),
-    );
+    let watches =
+        Vec::from_iter(meshes.iter().map(|mesh| crate::collective::PeerWatch::new(mesh).unwrap()));
     assert!(!watches[0].has_left() && !watches[1].has_left());
     drop(meshes.pop());
     let deadline = soon();

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use job::{Era, NodeId, Step};
+use job_types::{Era, NodeId, Step};
 
 use crate::agent::core::{Context, io::Effect, notice::Notice};
 

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use job::{Generation, Step, failure::FailureKind, storage::Retry, unstable::Command};
+use job::{failure::FailureKind, storage::Retry, vocabulary::Command};
+use job_types::{Generation, Step};
 
 use super::{Context, Leadership, Write, non_writer_with_rank};
 use crate::agent::folder::assembly::{AssemblyError, AssemblyErrorKind};

@@ -5,7 +5,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use job::{Step, unstable::Command};
+use job::vocabulary::Command;
+use job_types::Step;
 
 use super::{Context, assembly::SaveId};
 

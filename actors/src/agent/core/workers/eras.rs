@@ -4,11 +4,13 @@
 //! sends an empty plan of generation 0, and discards the worker's reports up to the answer.
 
 use job::{
-    Era, Generation,
+    era::empty_plan,
     report::WorkerReport,
-    supervised::{Lost, Supervised},
-    unstable::{FromWorker, JobState, ToWorker, era::empty_plan, supervised::record_message},
+    state::JobState,
+    supervised::{Lost, Supervised, record_message},
+    vocabulary::{FromWorker, ToWorker},
 };
+use job_types::{Era, Generation};
 
 use super::{Context, Worker, Workers};
 

@@ -3,12 +3,13 @@
 use std::{collections::VecDeque, time::Duration};
 
 use job::{
-    WorkerId,
     failure::FailureKind,
+    hosts::Cause,
     report::{WorkerReport, WorkerState},
     supervised::Supervised,
-    unstable::{FromWorker, backoff, hosts::Cause},
+    vocabulary::FromWorker,
 };
+use job_types::{WorkerId, backoff};
 
 use super::Context;
 use crate::agent::core::io::WorkerEvent;

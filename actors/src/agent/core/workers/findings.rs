@@ -3,10 +3,8 @@
 
 use std::time::Duration;
 
-use job::{
-    health::Health,
-    unstable::{Deadline, backoff},
-};
+use job::deadlines::Deadline;
+use job_types::{backoff, health::Health};
 
 use super::Context;
 
@@ -16,7 +14,7 @@ const MAX_FACTOR: u32 = 32;
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     pub(super) health: Option<Health>,
-    pub(super) rise: Option<job::explosion::Rise>,
+    pub(super) rise: Option<job_types::explosion::Rise>,
     ranked_at: Duration,
     retries: u32,
     /// The worker's latest mesh has several nodes, but some shard is on only one of them.

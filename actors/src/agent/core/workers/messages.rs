@@ -3,19 +3,15 @@
 use std::sync::Arc;
 
 use job::{
-    Generation, Step, WorkerId,
-    report::{FinalReport, Progress, SaveFailed, ShardSaved},
-    supervised::Urgency,
-    unstable::{
-        FromWorker,
-        gpus::{KERNELS_CHECKED, NCCL_CONNECTED},
-        links::PROBED,
-        supervised::record_message,
-    },
+    gpu_reports::{KERNELS_CHECKED, NCCL_CONNECTED},
+    probe::PROBED,
+    report::{Progress, SaveFailed, ShardSaved},
+    supervised::{Urgency, record_message},
+    vocabulary::FromWorker,
 };
+use job_types::{Generation, Step, WorkerId, finish::FinalReport};
 
-use super::transfers::ShardWrite;
-use super::{Context, ShardIndex, Workers};
+use super::{Context, ShardIndex, Workers, transfers::ShardWrite};
 use crate::agent::{
     core::{
         io::{Effect, Record},

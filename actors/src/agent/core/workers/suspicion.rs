@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use job::{WorkerId, activity::Activity, plan::Stop, report::WorkerState, unstable::Deadline};
+use job::{activity::Activity, deadlines::Deadline, plan::Stop, report::WorkerState};
+use job_types::WorkerId;
 
 use super::{Context, Worker, Workers};
 

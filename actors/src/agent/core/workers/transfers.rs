@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use job::{
-    WorkerId,
     activity::Phase,
-    unstable::{SaveKey, ToWorker, Upload, UploadPace},
+    vocabulary::{SaveKey, ToWorker, Upload, UploadPace},
 };
+use job_types::WorkerId;
 
 use super::{Context, Workers};
 

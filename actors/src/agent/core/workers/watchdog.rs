@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use job::{
-    Generation, Step, WorkerId,
     activity::{Activity, Phase},
+    deadlines::Deadline,
     timeouts::Timeouts,
-    unstable::Deadline,
 };
+use job_types::{Generation, Step, WorkerId};
 
 use super::{Context, Effect, Record};
 use crate::{observer::stacks::Cause, worker::protocol::BEATS_PER_SAMPLE};

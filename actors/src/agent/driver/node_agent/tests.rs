@@ -5,12 +5,14 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-use job::{NodeId, Step, mesh::Parallel, spec::Sharding, timeouts::Timeouts};
+use job::timeouts::Timeouts;
+use job_types::{NodeId, Step};
+use layouts::{Sharding, mesh::Parallel};
 
 use super::*;
-use crate::agent::ending::Outcome;
 use crate::agent::{
     driver::serve::serve,
+    ending::Outcome,
     folder::restart::Previous,
     joining::{
         home::is_in_use,

@@ -8,7 +8,7 @@ use dcp::{
     Folder,
     folder::{Commit, Record, live},
 };
-use job::unstable::JobState;
+use job::state::JobState;
 use serde::{Deserialize, Serialize};
 
 use super::append_unless;
@@ -37,7 +37,7 @@ impl Marks {
 
 /// Copies the ledger's marks into an era's first state. If there are none, `job` keeps its own.
 pub(crate) fn load_marks(folder: &Folder, job: &mut JobState) {
-    let records = dcp::unstable::known_history(folder).map_err(|error| error.to_string());
+    let records = dcp::folder::history::known_history(folder).map_err(|error| error.to_string());
     match records.and_then(|records| Marks::read(folder, &records)) {
         Ok(Some(marks)) => job.set_recovery_marks(marks.recovery),
         Ok(None) => {}
@@ -72,10 +72,8 @@ mod tests {
     use std::fs;
 
     use dcp::{FileDigest, digest::Digest, folder::stage_name};
-    use job::{
-        Era, Step, divergence::Divergence, plan::Timestamp, report::FinalReport, state::Phase,
-        unstable::Command,
-    };
+    use job::{plan::Timestamp, state::Phase, vocabulary::Command};
+    use job_types::{Era, Step, divergence::Divergence, finish::FinalReport};
 
     use super::*;
     use crate::agent::folder::{

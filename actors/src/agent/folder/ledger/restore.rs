@@ -4,7 +4,7 @@ use dcp::{
     Folder,
     folder::{Error, Genesis, Record, newest_era, next_seq},
 };
-use job::{state::hex, unstable::JobState};
+use job::state::{JobState, hex};
 use transport::control::Authority;
 
 use super::{genesis, started_over};
@@ -64,7 +64,7 @@ pub(crate) fn restore(folder: &Folder, job: &JobState) -> Result<(), Error> {
 
 /// Whether the ledger names `job` or, if it names no job, the folder has a checkpoint of `job`.
 pub(crate) fn is_of_job(folder: &Folder, job: &JobState) -> Result<bool, Error> {
-    let records = dcp::unstable::known_history(folder)?;
+    let records = dcp::folder::history::known_history(folder)?;
     Ok(match genesis(&records) {
         Some(owner) => owner.job == job.spec.job.to_string(),
         None => holds_checkpoint(folder, job),

@@ -8,7 +8,8 @@ use std::{
 };
 
 use dcp::Folder;
-use job::{Incarnation, unstable::JobState};
+use job::state::JobState;
+use job_types::Incarnation;
 
 use crate::clock;
 
@@ -61,7 +62,8 @@ impl Pruner {
 
 #[cfg(test)]
 mod tests {
-    use job::{Era, NodeId, plan::Timestamp};
+    use job::plan::Timestamp;
+    use job_types::{Era, NodeId};
 
     use super::*;
     use crate::agent::folder::{

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use job::NodeId;
+use job_types::NodeId;
 use rustix::process::{Pid, Signal, kill_process_group, set_parent_process_death_signal};
 use tokio::{io::AsyncReadExt, net::unix::pipe, process::Command, time::timeout};
 

@@ -5,7 +5,7 @@
 
 use std::{env, ffi::OsString, fs};
 
-use job::unstable::hosts::MachineId;
+use job::hosts::MachineId;
 
 /// Replaces the boot ID, for example with a serial number that outlasts reboots.
 const VARIABLE: &str = "ELASTIC_MACHINE_ID";

@@ -10,7 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::{NodeId, unstable::JobSettings};
+use job::settings::JobSettings;
+use job_types::NodeId;
 
 use nvml::Gpus;
 

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use job::Generation;
+use job_types::Generation;
 use tokio::sync::oneshot;
 
 use crate::{

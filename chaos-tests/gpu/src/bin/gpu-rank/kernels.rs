@@ -1,11 +1,15 @@
 //! Runs the engine's PTX kernels and its CPU optimizer on the same values.
 
-use engine::{
-    layout::{BLOCK_ELEMENTS, Layout},
-    model::{Declaration, Initial, Split},
-    optimizer::{AdamW, Sgd, Update, clip},
-};
+use engine::model::{Declaration, Initial, Split};
 use serde_json::{Value, json};
+use shards::{
+    layout::{BLOCK_ELEMENTS, Layout},
+    optimizer::{
+        adamw::{AdamW, Update},
+        clip,
+        sgd::Sgd,
+    },
+};
 use tch::{Device, Kind, Tensor};
 use transport::collective::{Gpu, Module};
 

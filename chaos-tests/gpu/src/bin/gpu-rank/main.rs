@@ -19,10 +19,8 @@ use std::{
 use dcp::staging::Buffers;
 use engine::{Config, Device, Engine, PendingSnapshot};
 use gpu_tests::protocol::{Options, Reply, Request, mesh};
-use job::{
-    Era, Generation, JobId, NodeId, Token, estimate::Estimator, model::Footprint, peers::Host,
-    shares::Shares,
-};
+use job_types::{Era, Generation, JobId, NodeId, Token, shares::Shares};
+use layouts::{estimate::Estimator, model::Footprint, peers::Host};
 use serde_json::{Value, json};
 use transport::collective::{AbortHandle, Communicator, Listener, MeshSpec, Recorder, Reduction};
 
@@ -111,7 +109,7 @@ impl Rank {
             Request::AsyncTensorParallel(enabled) => self.async_tensor_parallel = enabled,
             Request::Join(generation, addresses) => self.join(listener, generation, addresses)?,
             Request::CheckKernels => {
-                return Ok(json!(engine::unstable::check_kernels(self.index, true, true)?));
+                return Ok(json!(engine::check_kernels(self.index, true, true)?));
             }
             Request::Initialize => engine?.initialize(),
             Request::Sync(from, to) => engine?.sync(comm?, &from, &to, deadline())?,

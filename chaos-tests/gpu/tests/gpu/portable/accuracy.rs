@@ -11,8 +11,7 @@ use gpu_tests::{
     Ranks,
     protocol::{Options, Request},
 };
-
-use job::model::{Local, Lora};
+use layouts::model::{Local, Lora};
 
 use crate::support::{DEFAULTS, Mesh, config, shape};
 

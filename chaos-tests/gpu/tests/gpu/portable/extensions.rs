@@ -8,7 +8,7 @@ use engine::{
     config::{PipelineSchedule, Recompute},
 };
 use gpu_tests::Ranks;
-use job::model::{BaseFormat, Extensions, Float8Recipe};
+use layouts::model::{BaseFormat, Extensions, Float8Recipe};
 
 use crate::support::{DEFAULTS, Mesh, config};
 

@@ -5,7 +5,7 @@ use gpu_tests::{
     Ranks,
     protocol::{Options, Request},
 };
-use job::model::{Float8, Float8Recipe};
+use layouts::model::{Float8, Float8Recipe};
 
 use crate::support::{DEFAULTS, config};
 

@@ -2,7 +2,7 @@
 
 use engine::model::Boundary;
 use gpu_tests::{Counter::*, Ranks};
-use job::model::{BaseFormat, Local, Lora};
+use layouts::model::{BaseFormat, Local, Lora};
 
 use crate::support::{DEFAULTS, config};
 

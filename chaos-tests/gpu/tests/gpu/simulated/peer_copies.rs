@@ -6,7 +6,7 @@ use gpu_tests::{
     Counters, Ranks,
     protocol::{Options, Request, mesh},
 };
-use job::plan::Source;
+use job_types::shard::Source;
 
 use crate::support::{DEFAULTS, Mesh, config, parameters};
 

@@ -10,11 +10,11 @@ mod render;
 
 use std::path::{Path, PathBuf};
 
-use ::job::unstable::cost::GpuModel;
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Args, ValueEnum, value_parser};
-use common::print::quoted;
+use common::{exit::Exit, print::quoted};
 use config::schema::{ComputePrecision, Device};
+use layouts::cost::GpuModel;
 
 use self::job::Job;
 use crate::{
@@ -24,7 +24,6 @@ use crate::{
         plan::{self, ClusterArgs, Input, InstanceType, PriceArgs, Sizes},
         print,
     },
-    exit::Exit,
 };
 
 /// The default time limit without a step. It covers the boot, download and conversion of 70B.

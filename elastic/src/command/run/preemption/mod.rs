@@ -10,13 +10,15 @@ use std::{
     time::Duration,
 };
 
-use actors::{agent::Wish, clock, unstable::UNKNOWN_DEADLINE};
+use actors::{
+    agent::{UNKNOWN_DEADLINE, Wish},
+    clock,
+};
 use anyhow::{Result, bail};
-use common::error::describe;
+use common::{console, error::describe};
 use config::Config;
 use time::OffsetDateTime;
 
-use crate::console;
 use cloud::{Metadata, Provider};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

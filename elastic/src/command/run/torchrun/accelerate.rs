@@ -3,9 +3,10 @@
 
 use std::{os::unix::process::CommandExt, process::Command};
 
+use common::exit::Exit;
 use config::python;
 
-use crate::{command::fail, exit::Exit};
+use crate::command::fail;
 
 const LAUNCH: &str = include_str!("accelerate_launch.py");
 pub(crate) const USAGE: &str =

@@ -21,15 +21,12 @@ use std::{
     time::Duration,
 };
 
-use actors::{
-    agent::{
-        Outcome, Proposal, Wish,
-        restart::{Policy, Previous, Revision},
-    },
-    unstable::{Notice, UNKNOWN_DEADLINE},
+use actors::agent::{
+    Notice, Outcome, Proposal, UNKNOWN_DEADLINE, Wish,
+    restart::{Policy, Previous, Revision},
 };
 use anyhow::{Context, Result};
-use job::unstable::Event;
+use job::vocabulary::Event;
 use nix::sys::signal::Signal;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -39,14 +36,13 @@ use tokio::{
 pub(crate) use args::TorchrunArgs;
 pub(super) use supervisor::supervise;
 
+use common::{console, exit::Exit};
 use config::Config;
 
 use self::rendezvous::Rendezvous;
 use super::preemption::on_signal;
 use crate::{
     command::{completions, fail},
-    console,
-    exit::Exit,
     launch::stop_signals,
 };
 
@@ -165,7 +161,7 @@ async fn serve(
     };
     let save_command = None; // There is no `checkpoint.command` to run.
     tokio::select! {
-        ending = actors::unstable::serve(options, &policy, wishes, notices, save_command) => {
+        ending = actors::agent::serve(options, &policy, wishes, notices, save_command) => {
             Ok(match ending?.outcome {
                 // Nobody asked for this stop, so the node should be replaced.
                 Outcome::Stopped if preempted.get().is_some() => Outcome::Left,
@@ -236,7 +232,7 @@ impl Policy for RunAgain {
         Ok(Revision { proposal: self.0.clone(), changes: Vec::new() })
     }
 
-    fn retries(&self, _: &job::unstable::JobState) -> bool {
+    fn retries(&self, _: &job::state::JobState) -> bool {
         false
     }
 }

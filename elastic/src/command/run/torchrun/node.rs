@@ -10,7 +10,8 @@ use std::{
 
 use actors::agent::Options;
 use anyhow::{Context, Result, anyhow};
-use job::NodeId;
+use common::console;
+use job_types::NodeId;
 use tempfile::{NamedTempFile, TempDir};
 use uuid::Uuid;
 
@@ -24,7 +25,6 @@ use super::{
 use crate::{
     cli::RunArgs,
     command::run::{absolute, addresses::host_name, options::options, preemption, script},
-    console,
 };
 
 /// Why a node is refused by a job with another identity.

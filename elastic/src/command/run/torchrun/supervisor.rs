@@ -16,10 +16,13 @@ use actors::worker::{Applied, Factory, Monitor, Settings, Snapshot, Start, Train
 use common::error::describe;
 use config::Config;
 use job::{
-    NodeId, Step, Token, codec,
     failure::FailureKind,
-    plan::{Shard, Source},
-    report::{Digests, FinalReport, SCRIPT_FAILED},
+    report::{Digests, SCRIPT_FAILED},
+};
+use job_types::{
+    NodeId, Step, Token, codec,
+    finish::FinalReport,
+    shard::{Shard, Source},
     shares::Shares,
 };
 use nix::sys::signal::Signal;
@@ -100,7 +103,7 @@ struct Supervisor {
 /// Runs the worker, if this process is one of `elastic torchrun`.
 pub(crate) fn supervise() -> Option<ExitCode> {
     let launch: Launch = serde_json::from_str(&std::env::var(ARGUMENTS).ok()?).ok()?;
-    crate::log::to(std::io::stderr);
+    common::log::to(std::io::stderr);
     Some(actors::worker::run(SupervisorFactory(launch)))
 }
 

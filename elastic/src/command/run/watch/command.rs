@@ -7,23 +7,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actors::unstable::command::{Checkpoint, Client, Executor, Exit, Task, TaskResult, queue};
+use actors::agent::{
+    core::backlog::{Exit, Task, TaskResult},
+    driver::command_queue::{Client, Executor, queue},
+    folder::command_position::Checkpoint,
+};
 use anyhow::{Context, Result, anyhow};
-use common::error::describe;
+use common::{console, error::describe, process::die_with_launcher};
 use config::Config;
 use dcp::{Dir, Folder};
-use job::JobId;
+use job_types::JobId;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::{
     log_to,
     outbox::{Closer, Status, warn},
 };
-use crate::{
-    command::run::{progress::clock, signals::Received},
-    console,
-    launch::die_with_launcher,
-};
+use crate::command::run::{progress::clock, signals::Received};
 
 const POLL: Duration = Duration::from_millis(50);
 /// Between two lines about a command that a node's exit waits for.

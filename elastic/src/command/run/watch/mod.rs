@@ -19,23 +19,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actors::{
-    agent::{Options, Outcome},
-    unstable::{
-        Ended, Vitals,
-        command::{Client, MAX_WAITING},
-        stall,
-    },
+use actors::agent::{
+    Ended, Options, Outcome,
+    core::{backlog::MAX_WAITING, status::Vitals},
+    driver::command_queue::Client,
 };
 use anyhow::{Context, Result};
 use common::error::describe;
 use config::{Config, Resolved, Start};
 use job::{
-    NodeId,
     plan::Timestamp,
-    state::Phase,
-    unstable::{Event, JobState},
+    state::{JobState, Phase},
+    vocabulary::Event,
 };
+use job_types::NodeId;
 use parking_lot::Mutex;
 
 use self::{
@@ -165,7 +162,11 @@ impl Watch {
         self.0.lock().alerts.iter_mut().for_each(|alerts| alerts.on_vitals(vitals));
     }
 
-    pub(super) fn on_stall(&self, alert: stall::Alert, vitals: Option<&Vitals>) {
+    pub(super) fn on_stall(
+        &self,
+        alert: actors::agent::core::stall::Alert,
+        vitals: Option<&Vitals>,
+    ) {
         if let Some(alerts) = &self.0.lock().alerts {
             alerts.on_stall(alert, vitals);
         }

@@ -3,9 +3,8 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
+use common::console;
 use parking_lot::{Condvar, Mutex};
-
-use crate::console;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 const MAX_PAUSE: Duration = Duration::from_secs(300);
@@ -153,7 +152,7 @@ impl<S: Sink> Outbox<S> {
                 if warned.replace(why.clone()).is_none() {
                     warn(&format!("{name}: {why}; retrying, and training continues"));
                 }
-                let pause = job::unstable::backoff(FIRST_PAUSE, MAX_PAUSE, attempt - 1);
+                let pause = job_types::backoff(FIRST_PAUSE, MAX_PAUSE, attempt - 1);
                 let is_closed = status.wait_for(Stage::Closed, pause);
                 result = sink.deliver(&batch, status);
                 if is_closed && matches!(result, Err(Failure::Transient(_))) {

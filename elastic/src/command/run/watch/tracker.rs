@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use config::{Config, Scope, schema::KEYS};
-use job::{plan::Timestamp, unstable::JobState};
+use job::{plan::Timestamp, state::JobState};
 use serde_json::{Value, json};
 
 /// A job, as a tracker shows it.

@@ -3,14 +3,12 @@
 
 use std::time::{Duration, Instant};
 
-use actors::unstable::{
-    Vitals,
-    stall::{self, Change},
-};
+use actors::agent::core::{stall::Change, status::Vitals};
 use anyhow::Result;
-use job::unstable::{
-    Event, JobState,
-    record::{Condition, Overview, StopCause},
+use job::{
+    overview::{Condition, Overview},
+    state::{JobState, StopCause},
+    vocabulary::Event,
 };
 use reqwest::Url;
 use serde_json::json;
@@ -83,7 +81,11 @@ impl Alerts {
         }
     }
 
-    pub(super) fn on_stall(&self, stall: stall::Alert, vitals: Option<&Vitals>) {
+    pub(super) fn on_stall(
+        &self,
+        stall: actors::agent::core::stall::Alert,
+        vitals: Option<&Vitals>,
+    ) {
         let (event, message) = match stall.change {
             Change::Stalled => ("stalled", format!("no progress: {}", stall.message)),
             Change::Resumed => ("resumed", stall.message),

@@ -1,7 +1,6 @@
 //! Computes the largest training state of any rank, for DeepSeek-V3 with expert parallelism.
 
 use anyhow::Result;
-use engine::unstable::bench;
 
 use super::{Cost, Scale};
 
@@ -23,7 +22,7 @@ pub(super) fn measure(scale: &Scale) -> Result<Cost> {
     let scale = Scale::new(ranks, &keys)?;
     let engine = scale.engine()?;
     let elements =
-        (0..ranks).map(|rank| bench::elements_of(&engine, scale.mesh.shard(rank)) as u64);
+        (0..ranks).map(|rank| engine::bench::elements_of(&engine, scale.mesh.shard(rank)) as u64);
     Ok(Cost { memory: elements.max().map(|most| BYTES_PER_ELEMENT * most), ..Cost::default() })
 }
 

@@ -6,12 +6,10 @@ use std::{collections::BTreeMap, fs::File, io::Write, path::Path};
 use anyhow::Result;
 use dcp::{
     Checkpoint, Dtype, Region,
-    convert::{self, Source, Tensor},
+    convert::{self, Source, Tensor, reader::read_merged},
     storage::Metered,
-    unstable::read_merged,
 };
-use engine::unstable::bench;
-use job::model::Moe;
+use layouts::model::Moe;
 use serde_json::json;
 
 use super::{Cost, Scale};
@@ -22,7 +20,8 @@ const FILE_BYTES: u64 = 5_000_000_000;
 /// The cost includes reading the headers of all files.
 pub(super) fn import(scale: &Scale) -> Result<Cost> {
     let folder = tempfile::tempdir()?;
-    let reads = bench::shard_reads(&scale.engine()?, scale.mesh.shard(scale.mesh.ranks() / 2));
+    let reads =
+        engine::bench::shard_reads(&scale.engine()?, scale.mesh.shard(scale.mesh.ranks() / 2));
     let bucket = Metered::new(folder.path());
     write_model(scale, folder.path())?;
     let files = Checkpoint::open_in(bucket.dir())?;

@@ -5,12 +5,13 @@ use std::{path::Path, time::Instant};
 use anyhow::Result;
 use dcp::{
     Dtype, ShardWriter,
+    partial::{index_bytes, open_part_in},
     storage::Metered,
-    unstable::{index_bytes, open_part_in},
     writer::{Entry, Kind},
 };
-use engine::{Engine, unstable::bench};
-use job::{mesh::Mesh, plan::Shard};
+use engine::Engine;
+use job_types::shard::Shard;
+use layouts::mesh::Mesh;
 
 use super::{
     Cost, Scale,
@@ -42,10 +43,10 @@ fn measure(scale: &Scale, with_state: bool) -> Result<Cost> {
 /// Writes a checkpoint of zeros. Data files that no reader needs stay empty, but are indexed.
 fn save(engine: &Engine, mesh: Mesh, readers: &[Shard], folder: &Path) -> Result<Metered> {
     let bucket = Metered::new(folder);
-    let needs = Vec::from_iter(readers.iter().map(|shard| bench::needs(engine, *shard)));
-    let mut shards = vec![bench::saved_scalars(engine)?.write(folder, mesh.ranks())?];
+    let needs = Vec::from_iter(readers.iter().map(|shard| engine::bench::needs(engine, *shard)));
+    let mut shards = vec![engine::bench::saved_scalars(engine)?.write(folder, mesh.ranks())?];
     for rank in 0..mesh.ranks() {
-        let chunks = bench::saved_boxes(engine, mesh, rank);
+        let chunks = engine::bench::saved_boxes(engine, mesh, rank);
         let is_read =
             chunks.iter().any(|(fqn, _, region)| needs.iter().any(|it| it.meets(fqn, region)));
         let mut writer = ShardWriter::create_in(&bucket.dir(), rank, /* part */ 0)?;
@@ -73,7 +74,7 @@ fn save(engine: &Engine, mesh: Mesh, readers: &[Shard], folder: &Path) -> Result
 
 fn count(engine: &Engine, bucket: &Metered, shard: Shard, with_state: bool) -> Result<Cost> {
     let began = Instant::now();
-    let needs = bench::needs(engine, shard);
+    let needs = engine::bench::needs(engine, shard);
     let checkpoint = open_part_in(bucket.dir(), &|fqn, saved| needs.meets(fqn, saved))?;
     let index = Cost { time: Some(began.elapsed()), ..traffic(bucket) };
     if !with_state {
@@ -82,7 +83,7 @@ fn count(engine: &Engine, bucket: &Metered, shard: Shard, with_state: bool) -> R
     for fqn in checkpoint.objects().filter(|fqn| fqn.starts_with("train_state.")) {
         checkpoint.object(fqn)?;
     }
-    read(&checkpoint, bench::state_reads(engine, shard))?;
+    read(&checkpoint, engine::bench::state_reads(engine, shard))?;
     Ok(traffic(bucket))
 }
 

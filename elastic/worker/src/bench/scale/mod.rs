@@ -23,7 +23,7 @@ use common::{
 };
 use config::{Config, Resolved, schema::Device};
 use engine::Engine;
-use job::{
+use layouts::{
     mesh::Mesh,
     scatter::{self, Teams, Wave},
     stragglers::Workload,

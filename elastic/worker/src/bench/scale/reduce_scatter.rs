@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Instant};
 
 use anyhow::Result;
 use config::schema::Reduction;
-use job::scatter::{Route, Teams};
+use layouts::scatter::{Route, Teams};
 
 use super::{Cost, Scale};
 

@@ -4,12 +4,11 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 use config::schema::PeerCopies;
-use engine::unstable::bench;
-use job::{
+use job_types::{
     NodeId,
-    peers::{Host, Partners},
-    plan::{Shard, Source},
+    shard::{Shard, Source},
 };
+use layouts::peers::{Host, Partners};
 
 use super::{Cost, Scale};
 
@@ -32,7 +31,7 @@ pub(super) fn measure(scale: &Scale) -> Result<Cost> {
     let (engine, wanted) = (scale.engine()?, shards(&after)?);
 
     let began = Instant::now();
-    let bytes = bench::plan_reshard(&engine, held.len() / 3, &sources, [&held, &wanted])?;
+    let bytes = engine::bench::plan_reshard(&engine, held.len() / 3, &sources, [&held, &wanted])?;
     Ok(Cost { time: Some(began.elapsed()), bytes: Some(bytes as u64), ..Cost::default() })
 }
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::Result;
-use job::{Era, Generation, JobId, Token};
+use job_types::{Era, Generation, JobId, Token};
 use transport::collective::{AbortHandle, Listener, MeshSpec, Topology};
 
 use super::{Cost, Scale};

@@ -6,14 +6,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use engine::unstable::bench;
-use job::{
+use job_types::{
     Step, codec,
     shares::{Shares, TreeNode, cover},
 };
 use trajectory::{
-    norms,
-    unstable::{Count, Relay},
+    Count, Relay, norms,
     vote::{Ballot, Verdict},
 };
 use transport::collective::Rehearsal;
@@ -34,7 +32,7 @@ pub(super) fn measure(scale: &Scale) -> Result<Cost> {
     // The squared norm is summed in a tree over fixed blocks of parameters. Here each block adds 1.
     let sum = |node: TreeNode| (node, node.range(blocks).len() as f64);
     let norm_sums = |rank: usize| {
-        Vec::from_iter(bench::norm_nodes(&engine, mesh, rank as u32).into_iter().map(sum))
+        Vec::from_iter(engine::bench::norm_nodes(&engine, mesh, rank as u32).into_iter().map(sum))
     };
     let (mut sent, mut received) = (vec![Messages::new(); size], vec![Vec::new(); size]);
     for (from, sent) in sent.iter_mut().enumerate() {

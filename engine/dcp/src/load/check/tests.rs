@@ -5,11 +5,13 @@ use std::fs;
 use tempfile::TempDir;
 
 use super::*;
-use crate::convert::{self, Source};
-use crate::folder::Commit;
-use crate::storage::Metered;
-use crate::unstable::read_merged;
-use crate::{Checkpoint, Dtype, Region, ShardWriter, Value, write_index};
+use crate::{
+    Checkpoint, Dtype, Region, ShardWriter, Value,
+    convert::{self, Source, reader::read_merged},
+    folder::Commit,
+    storage::Metered,
+    write_index,
+};
 
 const SHAPE: [u64; 2] = [1024, 1024];
 const NAMES: [&str; 3] = ["a", "b", "c"];

@@ -56,7 +56,6 @@ pub fn outlast_outages() {
 
 /// Why a request of this process keeps failing, if one has been retried for over ten seconds and
 /// has failed again since the previous call.
-#[doc(hidden)]
 pub fn take_outage() -> Option<String> {
     OUTAGE.lock().take()
 }

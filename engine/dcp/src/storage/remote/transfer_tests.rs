@@ -195,7 +195,7 @@ fn save_1_a_cancelled_save_stops_the_requests_in_flight() {
         let stage = dir.join(&format!(".stage-{name}"));
         let saving = spawn(move || save(&stage, 0, bytes));
         bucket.wait_until(|state| state.bytes >= MB);
-        crate::unstable::cancel_write(name.into());
+        crate::staging::cancel::cancel_write(name.into());
         let error = saving.join().unwrap().unwrap_err().to_string();
         assert!(error.contains("the save was cancelled"), "{error}");
         let before = bucket.state().bytes;

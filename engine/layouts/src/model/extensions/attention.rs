@@ -8,7 +8,6 @@ use crate::model::{Declaration, Error, Initial, Outline, Shape, Split, check};
 
 /// The default is Llama's.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Attention {
     /// Multi-head latent attention.
     pub latent: Option<Latent>,
@@ -27,26 +26,21 @@ pub struct Attention {
     /// Stretches RoPE, in place of [`Shape::rope_scaling`].
     pub yarn: Option<Yarn>,
     /// Stretches RoPE with LongRoPE instead.
-    #[doc(hidden)]
     #[serde(default)]
     pub long_rope: Option<LongRope>,
     /// A RoPE base, and the layers that use it without scaling.
-    #[doc(hidden)]
     #[serde(default)]
     pub local_rope: Option<(f64, BTreeSet<usize>)>,
     /// The number of leading elements of a head that RoPE rotates, if not all.
-    #[doc(hidden)]
     #[serde(default)]
     pub rotary_dim: Option<usize>,
     /// Attention logits become `cap · tanh(logit / cap)`.
-    #[doc(hidden)]
     #[serde(default)]
     pub logit_cap: Option<f64>,
 }
 
 /// LongRoPE (arXiv 2402.13753).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct LongRope {
     /// A divisor for each frequency.
     pub factors: Vec<f64>,

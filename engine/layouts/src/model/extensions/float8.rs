@@ -9,7 +9,6 @@ const AUTO_FILTER: &str = "auto_filter_small_kn";
 
 /// torchtitan's `[quantize.linear.float8]`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Float8 {
     /// How operands are scaled.
     pub recipe: Float8Recipe,

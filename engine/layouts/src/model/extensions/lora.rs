@@ -9,7 +9,6 @@ use crate::model::{Declaration, Initial, Outline, Split, layers};
 
 /// A linear layer `M` computes `M x + alpha / r · M.lora_B (M.lora_A dropout(x))`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Lora {
     /// The rank.
     pub r: usize,
@@ -22,7 +21,6 @@ pub struct Lora {
     /// How the frozen matrices of blocks are held.
     pub base: BaseFormat,
     /// The sorted tokens whose rows of the embedding and the head are trained too.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tokens: Vec<usize>,
 }

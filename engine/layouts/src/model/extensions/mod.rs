@@ -19,7 +19,6 @@ use super::{Block, Error, Family, Outline, Shape, check};
 
 /// The default is a dense model that is trained in full.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Extensions {
     /// Mixtures of experts in place of feed-forward layers.
     pub moe: Option<Moe>,
@@ -30,7 +29,6 @@ pub struct Extensions {
     /// Computes linear layers in float8.
     pub float8: Option<Float8>,
     /// Constant factors on activations.
-    #[doc(hidden)]
     #[serde(default)]
     pub scales: Scales,
 }

@@ -16,7 +16,6 @@ const MAX_EXPERTS: usize = 4096;
 
 /// Token-choice top-k routing. No token is dropped.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Moe {
     /// The layers that have experts.
     pub layers: BTreeSet<usize>,
@@ -52,7 +51,6 @@ pub struct Moe {
     pub expert_parallel: bool,
     /// The tensor-parallel degree within expert parallelism: this many neighboring ranks share
     /// their sequences and divide the non-expert matrices. 0 counts as 1.
-    #[doc(hidden)]
     #[serde(default)]
     pub tensor_parallel: usize,
 }

@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 
 /// `None` stands for a factor of 1, or for no cap.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Scales {
     /// On the embeddings.
     pub embedding: Option<f64>,

@@ -18,7 +18,8 @@ pub(super) fn check(kernels: &Kernels, gpu: Device) -> Result<()> {
             _ = all.select(1, 0).fill_(-0.0);
             let [rows, on_gpu] = [&all, &all.to(gpu)].map(|all| all.slice(0, 1, None, 2));
             let leaves = (0..count).map(|row| rows.get(row).to_kind(sums));
-            let (_, sum) = job::tree::partials(0, count as u32, leaves, |a, b| a + b).remove(0);
+            let (_, sum) =
+                job_types::tree::partials(0, count as u32, leaves, |a, b| a + b).remove(0);
             let before = random(&[length], 1.0, sums);
             let out = before.to(gpu);
             kernels.sum_tree(&out, &on_gpu, true)?;
