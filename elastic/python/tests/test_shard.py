@@ -14,6 +14,7 @@ import pytest
 import torch
 from harness import ELASTIC, PROGRAMS, PYTHON, ROOT, SCRIPTS, Process, chaos, run, weights
 from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
 
 SHARDED, FAULTY = SCRIPTS / "sharded.py", SCRIPTS / "faulty.py"
 
@@ -343,6 +344,25 @@ def test_campaign_a_slow_rank_gets_fewer_micro_batches(mode: str) -> None:
     output = run(3, "--min-nodes=3", FAULTY, "--", mode, "slow").finish()
     assert Path(f"relieved-{mode}").exists()
     assert weights(output) == weights(Process(PYTHON, FAULTY, mode, "slow").finish())
+
+
+def test_a_mesh_failure_in_a_checkpointed_layer_leaves_nothing_of_the_pass() -> None:
+    """With its hooks, the next pass would save tensors in the region that has ended."""
+    keys = "sharding=FULL_SHARD", "fsdp_max_micro_batches=1", "fsdp_reshard_after_forward=always"
+    flags = ["--min-nodes=2", *(f"--parallelism.{key}" for key in keys)]
+    output = run(2, *flags, SCRIPTS / "interrupted.py").finish()
+    assert Path("unwound").exists() and "CheckpointError" not in output, output
+    assert not list(Path().glob("stale-*"))
+
+
+@pytest.mark.parametrize("shard", [False, True])
+def test_an_exception_in_a_checkpointed_layer_leaves_no_hooks(shard: bool) -> None:
+    def loss(model: nn.Module, batch: Tensor) -> Any:
+        return checkpoint(lambda rows: model(rows).view(5), batch, use_reentrant=False)
+
+    with pytest.raises(RuntimeError, match="shape") as raised:
+        fit(loss=loss, shard=shard)
+    assert raised.tb and not torch._C._autograd._top_saved_tensors_default_hooks(False)
 
 
 def test_campaign_an_exception_on_one_node_costs_no_step() -> None:

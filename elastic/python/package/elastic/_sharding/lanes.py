@@ -6,7 +6,6 @@ its lane, so that each sees what it would see alone.
 """
 
 import contextvars
-import traceback
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Generic, TypeVar
@@ -16,6 +15,7 @@ from torch import Tensor, nn
 
 from .._base.coroutine import Coroutine
 from .._base.patching import patched, suspended_patches
+from .._base.unwinding import free_activations
 from .._model.absent import unguarded
 from .._model.units import Weight
 from .passes import Interrupted, Place
@@ -56,11 +56,7 @@ class Lane(Generic[Result]):
                 script.passes.reset()
                 self.result = self.round.work(self.number)
         except BaseException as error:
-            # This frees the activations. Checkpointing must also pop its hooks on this thread.
-            cause: BaseException | None = error
-            while cause:
-                traceback.clear_frames(cause.__traceback__)
-                cause = cause.__context__
+            free_activations(error)
             raise
 
     def pause(self, wanted: Place) -> bool:

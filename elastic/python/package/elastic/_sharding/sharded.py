@@ -22,6 +22,7 @@ from .._base.coroutine import Thread
 from .._base.exceptions import is_out_of_memory
 from .._base.patching import patched
 from .._base.tensors import digest, tensors_in
+from .._base.unwinding import EndingCheckpoints, free_activations
 from .._data.batches import Batches
 from .._model import frozen
 from .._model.absent import ABSENT, unguarded
@@ -33,7 +34,7 @@ from .._process import device, reseed, warn
 from .._training.script import Accumulating, Script
 from .access import FIRST_SLOT, FROZEN, Access
 from .lanes import Round
-from .passes import Passes
+from .passes import Interrupted, Passes
 from .round_trial import RoundTrial, Trial
 from .sources import Sources
 from .switching import Table
@@ -319,8 +320,17 @@ class Sharded(Script):
         """Runs a micro-batch or a round. Returns `None` if the mesh fails."""
         result = None
         with self.running(self.keeps_weights), patched(self.access, is_differentiating=True):
-            self.passes.need(0)
-            result = work()
+            try:
+                self.passes.need(0)
+                result = work()
+            except Interrupted as error:
+                # The next mesh needs the memory, and even a cleared frame keeps its closure.
+                error.__traceback__ = None
+                raise
+            except Exception as error:
+                if self.keeps_weights and is_out_of_memory(error):
+                    free_activations(error)  # The pass will be repeated.
+                raise
         return result
 
     def differentiate(
@@ -329,7 +339,8 @@ class Sharded(Script):
         take = partial(gradients.finish, lane)
         with self.isolation.restoring() as before:
             backward = partial(self.passes.backward, take=take)
-            mean, weight = self.forward_backward(step, index, samples, backward)
+            with EndingCheckpoints():
+                mean, weight = self.forward_backward(step, index, samples, backward)
             loss = float(mean)
             with unguarded():
                 late = next((w.name for w in self.trained if w.parameter.grad is not None), None)

@@ -12,6 +12,7 @@ import torch
 
 from _elastic import launch, native
 
+from .._base.unwinding import EndingCheckpoints
 from .._base.wire import decode, describe, encode, rebuild
 from .._process import reseed, warn
 
@@ -84,7 +85,7 @@ class Distribution:
             reseed(*self.label, index)
             serving = self.serving(index) if self.serves_during_parts else nullcontext()
             try:
-                with self.loop.alone(), serving:
+                with self.loop.alone(), serving, EndingCheckpoints():
                     result = encode(self.compute(index))
             except Exception as error:
                 self.error = error

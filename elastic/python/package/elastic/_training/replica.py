@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from .._base.tensors import Memory, digest, memory_of
+from .._base.unwinding import EndingCheckpoints
 from .._model import frozen
 from .._model.blocks import word_sum
 from .._process import reseed
@@ -96,7 +97,7 @@ class Replica(Script):
                 torch.autograd.backward(loss, **options)
 
         try:
-            with self.isolation.restoring() as before:
+            with self.isolation.restoring() as before, EndingCheckpoints():
                 mean, weight = self.forward_backward(step, index, samples, run_autograd)
                 gradients = [p.grad for p in self.parameters]
                 self.sums.push([*gradients, *self.isolation.changes(before, index)], merges)

@@ -33,6 +33,7 @@ from _elastic import launch
 
 from .._base.exceptions import Raised, Unsavable, add_adviser, describe
 from .._base.tensors import Memory, digest
+from .._base.unwinding import EndingCheckpoints, free_activations
 from .._base.wire import decode, encode
 from .._callbacks import Callbacks, StepInfo, ValidationInfo
 from .._data.batches import Batches, Order, Samples, fetch, to_device
@@ -492,7 +493,8 @@ class Script:
             counts = self.counts if step else None
             try:
                 result = self.loss.run(batch, counts, backward)
-            except Restart:
+            except Restart as restart:
+                free_activations(restart)
                 result = None
             # The exception has kept the first run's activations until here.
             if result is None:
@@ -531,7 +533,7 @@ class Script:
         assert isinstance(self.loss, Accumulating)
         batch, _ = self.data.get(step=0, index=0, samples=self.data.trial_samples(0))
         try:
-            with self.isolation.restoring():
+            with self.isolation.restoring(), EndingCheckpoints():
                 self.loss.run(to_device(batch, self.device), None, backward)
         finally:
             self.drop_pass()
