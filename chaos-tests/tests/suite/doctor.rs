@@ -190,6 +190,8 @@ fn on_null_gpus(gpus: &str, nodes: u32, fault: Option<&str>) -> String {
         .arg("--real-nccl")
         .arg(elastic())
         .args(["doctor", "--cluster", &format!("--standalone={nodes}"), "--training.steps=12"])
+        // Doctor sets this key too.
+        .arg("--elastic.device=cuda")
         // A probe waits a sixth of this for a dead link.
         .arg("--elastic.step_timeout_s=30")
         // Weights are drawn and hashed on the host, which here has to serve all ranks.

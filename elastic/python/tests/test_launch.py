@@ -189,7 +189,9 @@ def test_campaign_doctor_does_not_pass_on_the_cpus_of_a_machine_whose_driver_is_
 
 def test_campaign_doctor_trains_a_script_where_the_engine_cannot_load() -> None:
     cluster = "--cluster", "--standalone=1"
-    output = Process(ELASTIC, "doctor", *cluster, ELASTIC_NO_ENGINE="another torch").finish()
+    # Doctor sets these keys too.
+    keys = "--elastic.max_nodes=2", "--elastic.probe_links=always", "--checkpoint.enable=false"
+    output = Process(ELASTIC, "doctor", *cluster, *keys, ELASTIC_NO_ENGINE="another torch").finish()
     assert "ok   recovery" in output and "ok   digests" in output
 
 

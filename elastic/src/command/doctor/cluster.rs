@@ -48,8 +48,14 @@ const NO_P2P: &str = "NCCL_P2P_DISABLE";
 /// The stage that repeats a job that has hung, with that setting.
 const WITHOUT_P2P: &str = "training-without-p2p";
 /// Keys that the test jobs set themselves, from the user's values.
-const DERIVED_KEYS: [&str; 4] =
-    ["job.dump_folder", "checkpoint.folder", "elastic.min_nodes", "elastic.nproc_per_node"];
+const DERIVED_KEYS: [&str; 6] = [
+    "job.dump_folder",
+    "job.script_args",
+    "checkpoint.folder",
+    "elastic.min_nodes",
+    "elastic.max_nodes",
+    "elastic.nproc_per_node",
+];
 
 #[derive(Clone, Debug, Args)]
 #[group(requires = "cluster")]
@@ -422,9 +428,9 @@ impl<'a> Doctor<'a> {
     fn job_arguments(&self) -> Vec<String> {
         let (file, keys) = &self.job;
         // A script would otherwise choose its own device.
-        let device = self.config.uses_gpus().then(|| "--elastic.device=cuda".into());
-        let device = Vec::from_iter(device);
-        [vec![file.display().to_string()], keys.clone(), device, self.user_keys()].concat()
+        let device = self.config.uses_gpus().then(|| "--elastic.device=cuda".to_owned());
+        let keys = overridden(&overridden(keys, &self.user_keys()), device.as_slice());
+        [vec![file.display().to_string()], keys].concat()
     }
 
     /// The user's `--section.key` arguments, without [`DERIVED_KEYS`] and their values.
@@ -478,6 +484,12 @@ fn without_p2p(verdict: &Verdict, ranks: u32) -> Line {
         false => "does not cure it",
     };
     Line::note("P2P", format!("{NO_P2P}=1 {text}"))
+}
+
+/// The `keys`, with `others` in place of those of the same name. A job refuses a repeated key.
+fn overridden(keys: &[String], others: &[String]) -> Vec<String> {
+    let kept = config::Keys(keys).filter(|key| config::Keys(others).get(key).is_none());
+    [kept, others.to_vec()].concat()
 }
 
 fn program() -> Result<PathBuf> {
@@ -537,4 +549,24 @@ fn write_script(
     ];
     fs::write(folder.join("train.py"), include_str!("trial.py"))?;
     Ok((folder.join("train.py"), keys.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(keys: &str, others: &str, expected: &str) {
+        let words = |text: &str| Vec::from_iter(text.split_whitespace().map(String::from));
+        assert_eq!(overridden(&words(keys), &words(others)), words(expected));
+    }
+
+    #[test]
+    fn a_test_job_gets_each_key_once() {
+        let (cuda, steps) = ("--elastic.device=cuda", "--training.steps 9");
+        check(cuda, cuda, cuda);
+        check(cuda, "", cuda);
+        check(&format!("--elastic.device auto {steps}"), cuda, &format!("{steps} {cuda}"));
+        check("--checkpoint.enable=false", "--checkpoint.enable", "--checkpoint.enable");
+    }
 }
