@@ -28,4 +28,5 @@ ROWS = [
     Row("standalone", partial(refuses_sharing, ["run", "--standalone=2"])),
     Row("chaos", partial(refuses_sharing, ["chaos", "--nodes=2"])),
 ]
-GROUPS = [Group("machine", "The machine, as elastic sees it", ROWS, 3, 120)]
+# On a large GPU, doctor draws the weights of two billion parameters three times, and trains twice.
+GROUPS = [Group("machine", "The machine, as elastic sees it", ROWS, 3, 300)]

@@ -16,6 +16,8 @@ from .stopwatch import SAVED, Trainer, measure
 
 # More than any row takes, so that none reaches its final save.
 STEPS = 1000
+# A checkpoint of all weights has 24 GB, and elastic refuses a default number that exceeds the disk.
+FEW_CHECKPOINTS = "--checkpoint.keep_latest_k=2"
 
 
 @dataclass(frozen=True)
@@ -63,6 +65,8 @@ class Finetune:
     has_lora: bool = True
     is_nf4: bool = False
     lengths: tuple[int, ...] = tuple(inputs.chat_lengths(16, 300))
+    # The chats in a micro-batch of the engine, if not the starter's number.
+    local_batch_size: int | None = None
     is_restarted: bool = False
 
     @property
@@ -101,7 +105,7 @@ def planned(plan: Json) -> Json:
 
 def pretrain_engine(job: Pretraining, bench: Bench) -> Json:
     job = job.sized_for(bench)
-    keys = [*job.keys(), f"--training.dataset_path={inputs.corpus(bench)}/tokens"]
+    keys = [*job.keys(), f"--training.dataset_path={inputs.corpus(bench)}/tokens", FEW_CHECKPOINTS]
     return time_elastic(bench, keys, job.global_batch_size * job.seq_len, job.is_restarted)
 
 
@@ -131,7 +135,9 @@ def finetune_starter(job: Finetune, bench: Bench) -> Json:
     file = inputs.starter(bench, inputs.model(bench, job.base), chats, job.has_lora)
     keys = [f"--training.steps={STEPS}", f"--training.global_batch_size={len(job.lengths)}"]
     keys += [f"--training.seq_len={job.max_length}"] * (job.max_length > inputs.MAX_LENGTH)
-    keys += ["--quantize.base=nf4"] * job.is_nf4 + ["--optimizer.lr=2e-5"] * (not job.has_lora)
+    keys += [f"--training.local_batch_size={job.local_batch_size}"] * bool(job.local_batch_size)
+    keys += ["--quantize.base=nf4"] * job.is_nf4
+    keys += ["--optimizer.lr=2e-5", FEW_CHECKPOINTS] * (not job.has_lora)
     keys += [f"--checkpoint.interval={SAVED}"] * job.is_restarted
     return time_elastic(bench, [file, *with_keys(keys)], sum(job.lengths), job.is_restarted)
 
@@ -210,7 +216,7 @@ def script_rows() -> list[Row]:
     ]
 
 
-# Two further jobs, to which `elastic plan` must not be fitted.
+# Further jobs, to which `elastic plan` must not be fitted.
 LLAMA_1B = Pretraining(
     dim=2048,
     hidden_dim=8192,
@@ -224,6 +230,7 @@ LONG_CHATS = Finetune(lengths=(4096, 3000, 2000, 3500))
 SHAPES = [
     Row("pretrain-1b", partial(pretrain_engine, LLAMA_1B)),
     Row("lora-long", partial(finetune_starter, LONG_CHATS)),
+    Row("lora-16", partial(finetune_starter, Finetune(local_batch_size=16))),
 ]
 FULL = Finetune("quarter", has_lora=False)
 GROUPS = [
