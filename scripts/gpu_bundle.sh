@@ -36,6 +36,11 @@ cat >"$at/run" <<'RUN'
 # PYTHON names the interpreter that has torch and transformers.
 here=$(cd "$(dirname "$0")" && pwd)
 export PYTHONPATH="$here:$here/site${PYTHONPATH:+:$PYTHONPATH}"
+# Without bytecode, every process would compile its imports, and that would count as its start.
+if [ -n "${PYTHONDONTWRITEBYTECODE:-}" ]; then
+    unset PYTHONDONTWRITEBYTECODE
+    export PYTHONPYCACHEPREFIX="$here/bytecode"
+fi
 exec "${PYTHON:-python3}" -m check --unsloth "$here/unsloth" "$@"
 RUN
 chmod +x "$at/run"
