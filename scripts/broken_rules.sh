@@ -39,7 +39,7 @@ version.workspace = true
 edition.workspace = true
 
 [dependencies]
-$(printf '%s.workspace = true\n' actors dcp job serde_json tempfile world)
+$(printf '%s.workspace = true\n' actors dcp job job-types layouts serde_json tempfile world)
 
 [[test]]
 name = "worlds"

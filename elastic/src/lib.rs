@@ -9,6 +9,3 @@ mod exit_error;
 mod http;
 mod launch;
 pub mod version;
-
-use common::{console, exit, log};
-use config::{dataset, machine};

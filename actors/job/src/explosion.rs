@@ -3,7 +3,7 @@
 //! Trainers detect it, from state that they save with the weights. The leader replicates what the
 //! newest rank reports, and retention keeps a checkpoint from before it.
 
-use job_types::explosion::{NodeRises, Rise};
+use job_types::explosion::Rise;
 
 use job_types::{Step, divergence::Divergence};
 

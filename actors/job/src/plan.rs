@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use job_types::shard::{Shard, Source};
+use job_types::shard::Source;
 use job_types::{Era, Generation, Incarnation, NodeId, Step, WorkerId, shares::Shares};
 use serde::{Deserialize, Serialize};
 

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use job_types::finish::{CHECKSUM_TAG, FinalReport};
+use job_types::finish::FinalReport;
 use job_types::{Era, Generation, Step, WorkerId, shard::Shard};
 use serde::{Deserialize, Serialize};
 

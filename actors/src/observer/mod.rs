@@ -27,11 +27,9 @@ use serde::Serialize;
 
 use crate::clock;
 
-use appender::BackgroundWriter;
 pub use background::worker_log;
 pub use history::{HISTORY_FILE, read_history};
 pub(crate) use history::{MAX_HISTORY_BYTES, write_history};
-use job_types::place::Place;
 pub use rotation::LogReader;
 
 /// The node's record files.

@@ -170,6 +170,34 @@ fn check_libtorch(name: &'static str, broken: impl FnOnce(&Path), words: &[&str]
 }
 
 #[test]
+fn a_worker_of_another_release_is_refused_by_name() {
+    // The heartbeat of 0.6.0, which names no release, and the first frame of a later one.
+    let frames = [
+        (r"\4\0\0\0\2\0\0\0", "is of elastic 0.6.0 or earlier"),
+        (r"\33\0\0\0elastic 9.0.0 (protocol 99)", "is of elastic 9.0.0 (protocol 99)"),
+    ];
+    for (frame, release) in frames {
+        let folder = bad_input::folder("other-release");
+        let double = folder.join("worker");
+        let script = format!(
+            "#!/bin/bash\n[ -n \"$ELASTIC_AGENT_FD\" ] || exec '{}' \"$@\"\n\
+             printf '{frame}' >&$ELASTIC_AGENT_FD\nexec sleep 600\n",
+            program("elastic-worker").display()
+        );
+        fs::write(&double, script).unwrap();
+        fs::set_permissions(&double, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+        let flags = ["--standalone=1", &format!("--elastic.worker_bin={}", double.display())];
+        let setup = real("other-release", 1);
+        let arguments = bad_input::command(&setup, &folder.join("run"), dataset(), &flags);
+        let output = bad_input::output(Command::new(elastic()).args(arguments));
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(bad_input::DO_NOT_REQUEUE), "{said}");
+        let line = said.lines().last().unwrap_or_default();
+        assert!(line.contains(&format!("{} {release}", double.display())), "{said}");
+    }
+}
+
+#[test]
 fn a_missing_or_wrong_libtorch_is_named() {
     check_libtorch("no-libtorch", |_| (), &["libtorch", "LIBTORCH"]);
     check_libtorch(

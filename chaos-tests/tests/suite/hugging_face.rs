@@ -165,7 +165,7 @@ fn campaign_a_published_model_goes_on_here() {
         vocab_size: 49_152,
         rope_theta: Some(100_000.0),
         enable_weight_tying: true,
-        ..job::model::find("llama3", "byte-1M").expect("a flavor")
+        ..layouts::model::find("llama3", "byte-1M").expect("a flavor")
     };
     let run = Run::prepare(large("published", 1));
     let flags = "run --standalone=1 --model.pretrained=HuggingFaceTB/SmolLM2-135M-Instruct \

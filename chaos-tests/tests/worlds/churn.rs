@@ -40,8 +40,7 @@ fn steps_in_storm(nodes: usize, unsteady: usize, minutes: u64) -> u64 {
         length: minutes * 60 * SECOND,
         seed: 1,
     };
-    let mut options = Options::default();
-    options.connect = 60 * SECOND;
+    let options = Options { connect: 60 * SECOND, ..Options::default() };
     let result = replay.run_with(options).expect("the job goes on");
     println!("{unsteady} of {nodes} nodes are unsteady: {result:?}");
     result.steps

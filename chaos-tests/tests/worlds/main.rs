@@ -59,10 +59,10 @@ use std::{
 use job::timeouts::Timeouts;
 use world::{Micros, Random, Seen, Settings, World};
 
+use ::layouts::{Sharding, mesh::Parallel};
 use chronicle::Chronicle;
 use faults::Faults;
 use invariants::Excuse;
-use layouts::{Sharding, mesh::Parallel};
 use lost_steps::LostSteps;
 
 /// Worlds that once showed a mistake. 108: the group forgot an old checkpoint, which the

@@ -25,7 +25,7 @@ mod random;
 mod record;
 mod resources;
 pub mod scenario;
-pub mod shrink;
+mod shrink;
 mod subnet;
 mod text;
 pub mod trace;

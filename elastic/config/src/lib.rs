@@ -5,8 +5,6 @@
 //!
 //! Only keys that are honoured exist. torchtitan's other keys are known by
 //! name, so that a file written for it is either taken or refused with a reason.
-//!
-//! This crate is internal, so its [`Config`] can grow. `elastic::config` is the stable interface.
 
 mod architecture;
 mod change;

@@ -88,7 +88,7 @@ impl<'a> Agents<'a> {
     /// The status of the first agent that answers.
     pub(super) fn status(&mut self) -> Result<Box<Status>, Unanswered> {
         match self.try_ask(&Request::Status)? {
-            Response::Status(status) => Ok(Box::new((*status))),
+            Response::Status(status) => Ok(status),
             _ => {
                 let remote = Absence::Error(anyhow!("the agent sent an unexpected response"));
                 Err(Unanswered { local: None, remote })
@@ -165,7 +165,7 @@ fn local_others(dump: &Path, first: &Status) -> Vec<Status> {
             continue;
         }
         if let Ok(Response::Status(status)) = request_blocking(&folder, &Request::Status) {
-            all.push((*status));
+            all.push(*status);
         }
     }
     all

@@ -23,8 +23,7 @@ use transport::control::{JoinToken, probe};
 /// The commands that take a job's folders.
 const COMMANDS: [&str; 7] = ["status", "events", "drain", "stop", "dashboard", "report", "resume"];
 
-// Separate from the public `cli::Target`, which cannot gain fields. clap would take a doc comment
-// here for the description of the commands.
+// clap would take a doc comment here for the description of the command.
 #[derive(Clone, Default, Args)]
 #[command(next_help_heading = "From another machine")]
 pub(super) struct RemoteArgs {
@@ -242,7 +241,7 @@ impl Remote {
         let nodes = nodes.filter(|(name, _)| **name != first.node && wanted.contains(&Some(name)));
         let ask = |address| self.runtime.block_on(self.client.at(address).ask(&Request::Status));
         let answers = nodes.filter_map(|(_, node)| match ask(node.address) {
-            Ok(Response::Status(status)) => Some((*status)),
+            Ok(Response::Status(status)) => Some(*status),
             _ => None,
         });
         answers.collect()

@@ -33,8 +33,7 @@ const STILL_WAITING: Duration = Duration::from_secs(900);
 const MAX_MISSES: u32 = 5;
 const STILL_WANTS_NODES: &str = "It still wants nodes: use `elastic stop --hold`";
 
-// Separate from the public `StopArgs`, which cannot gain fields. clap would take a doc comment here
-// for the description of the command.
+// clap would take a doc comment here for the description of the command.
 #[derive(Default, Args)]
 #[command(next_help_heading = None)]
 pub(super) struct StopFlags {

@@ -11,7 +11,6 @@ mod standalone;
 pub(crate) mod supervisor;
 mod voices;
 
-use common::process::die_with_launcher;
 pub(crate) use role::{Role, role};
 pub(crate) use standalone::Group;
 

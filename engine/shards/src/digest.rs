@@ -98,6 +98,8 @@ fn hash_params(layout: &Layout, buffers: &[&[f32]]) -> Hasher {
 mod tests {
     use layouts::model::{Declaration, Initial, Split};
 
+    use trajectory::LossChain;
+
     use super::*;
 
     fn layout(names: &[&str]) -> Layout {

@@ -12,7 +12,6 @@ mod reader;
 pub(crate) mod schedule;
 
 pub use batch::{Batch, Batches, Validation};
-use trajectory::{ledger, permutation};
 
 #[cfg(test)]
 mod tests;

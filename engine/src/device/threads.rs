@@ -1,6 +1,5 @@
 //! Spreads the engine's own CPU kernels over as many threads as libtorch uses.
 
-
 /// Less work than this, in elements, is not worth waking a thread.
 const GRAIN: usize = 1 << 16;
 

@@ -3,9 +3,8 @@
 pub(crate) mod base;
 pub mod gradient;
 
-
 pub(crate) mod accumulator {
-    
+
     pub(crate) type Accumulator = shards::accumulator::Accumulator<crate::device::Flat>;
 }
 

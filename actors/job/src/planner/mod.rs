@@ -81,7 +81,6 @@ mod writers;
 
 pub(crate) use checkpoints::unloadable;
 pub(crate) use holdings::is_complete;
-use job_types::first_of;
 pub(crate) use progress::is_training;
 pub use view::View;
 

@@ -1,8 +1,8 @@
-//! The stacks of a worker that hangs, crashes, or waits for one that hangs. Not a stable interface.
+//! The stacks of a worker that hangs, crashes, or waits for one that hangs.
 //!
 //! The worker writes addresses and Python's frames into memory shared with its agent, which needs
 //! no disk and outlives the process (`ffi`). The agent looks up the symbols (`parse`), and records
-//! [`Stacks`] in `events.jsonl`. It asks through a futex: a signal would disturb an older worker.
+//! [`Stacks`] in `events.jsonl`. It asks through a futex.
 
 mod ffi;
 mod parse;

@@ -165,7 +165,7 @@ fn shrink(
         scenario.faults.retain(|_| kept.next() == Some(true));
     }
     scenario.write(&file)?;
-    let smallest = chaos::shrink::shrink(scenario, |smaller| {
+    let smallest = chaos::shrink(scenario, |smaller| {
         let rerun = chaos::run(experiment, smaller, &scratch, bucket.as_deref())?;
         let found = promises(&rerun, Verdict::Fail);
         fs::remove_dir_all(&scratch)?;

@@ -188,12 +188,12 @@ impl<'a> Simulation<'a> {
     fn options(&self, tier: Tier) -> Options {
         // Unless the job uses it, the checkpoint tier is a baseline of plain restarts.
         let is_plain = tier.name == "checkpoint" && tier.name != self.configured_tier().name;
-        let mut options = Options::default();
-        options.connect = self.args.simulation.connect_time.0.as_micros() as Micros;
-        options.recovery_checkpoints = self.config.checkpoint.recovery && !is_plain;
-        options.background_connect = self.config.elastic.background_connect && !is_plain;
-        options.max_peer_copies = Some(self.config.elastic.max_peer_copies);
-        options
+        Options {
+            connect: self.args.simulation.connect_time.0.as_micros() as Micros,
+            recovery_checkpoints: self.config.checkpoint.recovery && !is_plain,
+            background_connect: self.config.elastic.background_connect && !is_plain,
+            max_peer_copies: Some(self.config.elastic.max_peer_copies),
+        }
     }
 
     /// Runs one case with every seed.

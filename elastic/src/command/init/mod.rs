@@ -39,8 +39,7 @@ const SHORT_BYTES: usize = 1000;
 
 const TRAINER_SCRIPT: &str = include_str!("../../../python/package/_elastic/scripts/finetune.py");
 
-// Separate from the public `Command::Init`, which cannot gain fields. clap would take a doc comment
-// here for the description of the command.
+// clap would take a doc comment here for the description of the command.
 #[derive(Default, Args)]
 #[command(group(ArgGroup::new("starter").args(["finetune", "trainer"])))]
 #[command(group(ArgGroup::new("with_data").args(["finetune", "trainer", "spot"])))]

@@ -18,7 +18,6 @@ use crate::{
     },
 };
 
-// Separate from the public `EventsArgs`, which cannot gain fields.
 #[derive(Default, Args)]
 pub(in crate::command) struct DetailArgs {
     /// Print a table with the phases of each pause and the reasons for each layout, and each rank's

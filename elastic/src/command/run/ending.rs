@@ -73,7 +73,8 @@ pub(super) fn conclude(
     closing::last_line(ended, node).filter(|_| alone).inspect(|line| console::out(line));
     let has_checkpoint = ended.state.as_ref().is_none_or(|state| state.spec.checkpoints);
     let is_preempted_in = |job: &JobState| is_preempted(job, node, had_notice());
-    let exit = match &ended.outcome {
+
+    match &ended.outcome {
         Outcome::Finished if alone && ended.speaks => {
             match closing::leave_result(config, has_checkpoint) {
                 Exit::Finished => success,
@@ -91,7 +92,7 @@ pub(super) fn conclude(
         ),
         Outcome::Refused(why) => {
             let (status, line) = refusal(node, kind, why, config.is_script());
-            return fail(status, &line);
+            fail(status, &line)
         }
         Outcome::Failed(why, final_) => {
             let exit = if *final_ { Exit::DoNotRequeue } else { Exit::Failed };
@@ -100,8 +101,7 @@ pub(super) fn conclude(
                 false => exit,
             }
         }
-    };
-    exit
+    }
 }
 
 /// Whether `--restart` must not start this node again, whatever its exit code. That includes a job

@@ -36,7 +36,7 @@ async fn respond(folder: PathBuf, request: Request<Incoming>) -> http::Response 
         return http::error(StatusCode::NOT_FOUND, "metrics are served at /metrics");
     }
     match actors::agent::request(&folder, &Ask::Status).await {
-        Ok(Answer::Status(status)) => http::ok(FORMAT, text(&(*status))),
+        Ok(Answer::Status(status)) => http::ok(FORMAT, text(&status)),
         _ => http::error(StatusCode::SERVICE_UNAVAILABLE, "the agent does not answer"),
     }
 }

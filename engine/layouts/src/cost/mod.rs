@@ -9,7 +9,7 @@ mod choice;
 mod evaluate;
 mod gpus;
 mod model;
-pub mod order;
+mod order;
 #[cfg(test)]
 mod properties;
 mod retreat;

@@ -1,5 +1,7 @@
 use proptest::prelude::*;
 
+use layouts::model::{Declaration, Initial};
+
 use super::*;
 
 fn layout(shapes: &[&[usize]]) -> Layout {

@@ -11,7 +11,6 @@ mod compute;
 mod float8;
 pub(crate) mod rounds;
 
-
 pub(crate) use self::{
     compute::ComputeWeights,
     rounds::{Round, RoundLimit},

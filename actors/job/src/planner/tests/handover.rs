@@ -16,9 +16,11 @@ fn ring() -> World {
 
 fn hold(world: &mut World, number: u64, shards: &[u32]) {
     let mesh = world.state.mesh();
-    let mut health = Health::default();
-    health.shards = shards.iter().map(|rank| mesh.shard(*rank)).collect();
-    health.protection = Some((world.state.generation(), Tolerance { nodes: 1, domains: None }));
+    let health = Health {
+        shards: shards.iter().map(|rank| mesh.shard(*rank)).collect(),
+        protection: Some((world.state.generation(), Tolerance { nodes: 1, domains: None })),
+        ..Health::default()
+    };
     world.health.insert(id(number), vec![(WorkerId(1), health)]);
 }
 

@@ -28,8 +28,7 @@ fn fail_check(world: &mut World, step: u64, mismatch: Mismatch) {
     let state = &world.state;
     let token = Token { job: state.spec.job, era: state.era, generation: state.generation() };
     let found = Corruption { token, step: Step(step), trusted: Step(step - 10), mismatch };
-    let mut health = Health::default();
-    health.corruption = Some(found);
+    let health = Health { corruption: Some(found), ..Default::default() };
     world.health.insert(id(1), vec![(WorkerId(1), health)]);
     world.follow();
 }

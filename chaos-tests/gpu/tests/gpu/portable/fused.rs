@@ -25,8 +25,7 @@ fn one_gpu_has_the_float8_gradients_of_a_cpu() {
     (config.training.steps, config.training.max_norm) = (3, 1e6);
     (config.training.local_batch_size, config.model.n_kv_heads) = (2, 4);
     for recipe in [Float8Recipe::Tensorwise, Float8Recipe::Rowwise, Float8Recipe::RowwiseWithGwHp] {
-        let mut float8 = Float8::default();
-        float8.recipe = recipe;
+        let float8 = Float8 { recipe, ..Default::default() };
         ranks.extensions.float8 = Some(float8);
         let gpu = ranks.train(&config, DEFAULTS, 1).losses;
         let cpu =

@@ -13,8 +13,8 @@ import numpy as np
 # The examples whose lengths are read.
 SAMPLE = 1024
 
-# These are fitted to the generated script's traces in `make bench-finetune`, for Llama 3 8B and
-# Gemma 3 4B at 1,024 and 8,192 tokens. Bytes are scaled to the full bandwidth of a GPU's memory.
+# These are fitted to traces of the generated script on a GPU double, for Llama 3 8B and Gemma 3
+# 4B at 1,024 and 8,192 tokens. Bytes are scaled to the full bandwidth of a GPU's memory.
 # Times that a pass moves each input and output of a matrix, and of a matrix of an adapter.
 ACTIVATION_PASSES = 2.5
 ADAPTER_PASSES = 4.5
