@@ -78,7 +78,7 @@ impl<I: DeserializeOwned> Receiver<I> {
         let other = match str::from_utf8(&frame) {
             Ok(other) if other == own => return None,
             Ok(other) if other.starts_with("elastic ") && other.len() < 100 => other,
-            _ => "elastic 0.6.0 or earlier",
+            _ => "an earlier release of elastic",
         };
         Some(format!("is of {other}, but its agent is of {own}"))
     }

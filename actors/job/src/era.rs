@@ -264,7 +264,6 @@ pub(crate) struct Origin {
 /// leaves too few nodes, they hold their state and wait.
 #[must_use]
 pub fn empty_plan(era: Era, at: Timestamp) -> Plan {
-    const REASON: &str = "the quorum was lost";
     Plan {
         era,
         generation: Generation(0),
@@ -273,8 +272,7 @@ pub fn empty_plan(era: Era, at: Timestamp) -> Plan {
         key: [0; 32],
         stop: Stop::Now,
         purpose: Purpose::Train,
-        reason: REASON.into(),
-        brief: REASON.into(),
+        reason: "the quorum was lost".into(),
         cause: None,
         shards: None,
         is_excused: false,

@@ -80,7 +80,6 @@ impl Accounting {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Incident {
     /// Why, for people.
-    #[serde(deserialize_with = "crate::stored::incident_cause")]
     pub cause: String,
     /// Whether something was lost (not a join or a leave).
     pub failure: bool,

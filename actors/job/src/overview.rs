@@ -16,6 +16,7 @@ use crate::{
     plan::Timestamp,
     settings::DEFAULT_MAX_NODES,
     state::{JobState, Phase, Standing, preemption::StopCause},
+    stored::without_layout,
     validations::{Forecast, Validations},
 };
 
@@ -232,11 +233,11 @@ impl Overview {
                 Some(stop_reason(job.stop_cause()).to_owned())
             }
             (_, Condition::Recovering) if seen.reachable.is_none() => {
-                job.churn_warning(seen.now).or(open.map(|open| open.cause.clone()))
+                job.churn_warning(seen.now).or(open.map(|open| without_layout(&open.cause)))
             }
             // The job is resuming. The open incident's cause is the stop, which no longer applies.
             _ if job.stop_cause().is_some() => seen.waiting,
-            _ => seen.waiting.or_else(|| open.map(|open| open.cause.clone())),
+            _ => seen.waiting.or_else(|| open.map(|open| without_layout(&open.cause))),
         };
         overview.set_condition(condition, reason);
         let mark = job.incidents.until();

@@ -76,8 +76,6 @@ pub struct Plan {
     pub purpose: Purpose,
     /// Why it was planned and how its ranks are arranged, for people.
     pub reason: String,
-    /// The reason without the layout.
-    pub brief: String,
     /// Set if later decisions depend on its cause.
     pub cause: Option<PlanCause>,
     /// The shard degree that `sharding = "auto"` has chosen.

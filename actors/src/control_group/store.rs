@@ -34,8 +34,8 @@ const TRUNCATED: &str = "truncated";
 /// The version of the tables and of every bincode type in them; the first four bytes of the
 /// identity record.
 ///
-/// An appended command or a new field of `StateExt` leaves stored bytes valid, and needs no new
-/// version. bincode has no field tags, so any other change to a stored type does. Keep the old
+/// An appended command or a new field of `job::stored`'s `Tail` needs no new version.
+/// bincode has no field tags, so any other change to a stored type does. Keep the old
 /// type, convert older stores in `Store::identify`, and add `tests/format-N.txt`. Nodes also
 /// send these types to each other, so raise `transport::control::PROTOCOL` in both cases.
 pub(super) const FORMAT: u32 = 1;

@@ -293,7 +293,7 @@ mod tests {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             let _ = self.ending.recv();
             self.agent.set_read_timeout(Some(Duration::from_millis(50)))?;
-            let _ = self.pipe_was_open.send(self.agent.read(&mut [0]).is_err());
+            let _ = self.pipe_was_open.send(self.agent.read_to_end(&mut Vec::new()).is_err());
             Ok(bytes.len())
         }
 

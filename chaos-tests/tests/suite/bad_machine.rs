@@ -173,7 +173,7 @@ fn check_libtorch(name: &'static str, broken: impl FnOnce(&Path), words: &[&str]
 fn a_worker_of_another_release_is_refused_by_name() {
     // The heartbeat of 0.6.0, which names no release, and the first frame of a later one.
     let frames = [
-        (r"\4\0\0\0\2\0\0\0", "is of elastic 0.6.0 or earlier"),
+        (r"\4\0\0\0\2\0\0\0", "is of an earlier release"),
         (r"\33\0\0\0elastic 9.0.0 (protocol 99)", "is of elastic 9.0.0 (protocol 99)"),
     ];
     for (frame, release) in frames {

@@ -74,6 +74,12 @@ pub fn prepared(
                 "holds text, but the model has no tokenizer: set model.hf_assets_path to a folder \
                  with its tokenizer.json",
             ),
+            // Only a custom model has no known vocabulary, and its user typed no such flag.
+            Error::Vocabulary(0) => Error::input(
+                path,
+                "is not prepared, and the model names no tokenizer: run `elastic data prepare` \
+                 on it first",
+            ),
             error => error,
         })?;
         note(&summary(out, &dataset));

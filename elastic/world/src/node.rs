@@ -126,10 +126,8 @@ impl Node {
 impl World {
     /// The first node's claim of the folder, and what it founds (LG-1).
     pub(crate) fn found(&mut self) {
-        let genesis = genesis();
-        let founder = founder(0);
-        let claim = ledger::claim(&self.memory.open(), &genesis, &founder, false);
-        debug_assert_eq!(claim, Ok(ledger::Claim::New));
+        let claimed = self.memory.open().append(0, &dcp::folder::Record::Genesis(genesis()));
+        debug_assert!(claimed.is_ok());
         self.add_node();
         self.create_job();
     }

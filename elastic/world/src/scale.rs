@@ -512,7 +512,6 @@ fn training(members: &[Identity], mesh: layouts::mesh::Mesh) -> JobState {
         generation: FIRST,
         shares: Some(Shares::even(cluster::TURNS * mesh.ranks(), mesh.ranks())),
         reason: "founded".into(),
-        brief: "founded".into(),
         failure: false,
         ..job::era::empty_plan(Era(0), at)
     };

@@ -384,7 +384,7 @@ impl World {
         self.state().is_some_and(|state| matches!(state.phase, Phase::Finished(_)))
     }
 
-    /// A worker by its number in [`Seen`](crate::Seen).
+    /// A worker by its number in [`Seen`].
     #[must_use]
     pub fn worker(&self, number: usize) -> &Worker {
         &self.workers[number]

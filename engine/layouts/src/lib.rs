@@ -3,8 +3,8 @@
 //! This crate knows nothing of the control group, and has no clocks, sockets or tensors. Programs
 //! use its items through `job`, which re-exports them.
 //!
-//! Start with [`mesh`], which arranges the ranks. [`shares`], [`tree`] and [`scatter`] say who adds
-//! which gradients, [`pipeline`] when each stage computes, and [`peers`] who copies which shard.
+//! Start with [`mesh`], which arranges the ranks. [`scatter`] says who adds which gradients,
+//! [`pipeline`] when each stage computes, and [`peers`] who copies which shard.
 //! [`model`] has the architectures' shapes. [`estimate`] counts memory, bytes and FLOPs, and
 //! [`cost`] combines all of that into one evaluation of a layout.
 

@@ -109,17 +109,6 @@ impl Pass {
         self.loss.take()
     }
 
-    /// The loss of a target that counts, the mean over those that are here; none before
-    /// there is a loss, or without any.
-    ///
-    /// # Errors
-    /// What libtorch refuses.
-    pub fn mean_loss(&self) -> Result<Option<f64>, Error> {
-        let Some(loss) = self.read_loss()? else { return Ok(None) };
-        let counted = self.batch.counted_here()?;
-        Ok((counted > 0).then(|| loss * self.divisor / counted as f64))
-    }
-
     /// Takes out what the next unit continues from, for another stage.
     pub fn take_hidden(&mut self) -> Option<Tensor> {
         self.hidden.take()

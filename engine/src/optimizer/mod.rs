@@ -1,7 +1,7 @@
 //! The optimizer: element-wise over flat f32 slices (TRAJ-1),
 //! so that any shard of any cut gets the bits of the whole.
 //!
-//! [`schedule`] gives the learning rate of a step, [`clip`] the global gradient
+//! [`schedule`] gives the learning rate of a step, [`shards::optimizer::clip`] the global gradient
 //! norm and the clipping coefficient, [`scaling`] the scale of losses in half precision,
 //! [`adamw`] and [`sgd`] the update itself. `rules` has all optimizers, as the engine uses them.
 //! None of them knows ranks or collectives.

@@ -1,4 +1,4 @@
-//! The engine's side of [`policy`]: peer copies, integrity checks and load balancing.
+//! The engine's side of [`shards::policy`]: peer copies, integrity checks and load balancing.
 
 pub(crate) mod balance;
 pub(crate) mod integrity;

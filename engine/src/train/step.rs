@@ -212,12 +212,6 @@ impl Engine {
         self.state.progress().map(|_| self.state.shard())
     }
 
-    /// Whether this rank could continue the job alone.
-    #[must_use]
-    pub fn is_complete_replica(&self) -> bool {
-        self.shard() == Some(Shard::WHOLE)
-    }
-
     /// Writes down from now on which samples this rank reads (DATA-1), in a
     /// file of this process that must not exist yet.
     ///

@@ -45,7 +45,6 @@ fn plan(state: &JobState, waits: bool, failure: bool, reached: u64, times: [u64;
         stop: Stop::Now,
         purpose: Purpose::Train,
         reason: "because".into(),
-        brief: "because".into(),
         cause: None,
         shards: None,
         is_excused: false,

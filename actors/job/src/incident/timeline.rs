@@ -155,9 +155,9 @@ impl Timeline {
                 open.planned = at;
                 open.mesh_after.clone_from(&mesh);
                 if plan.failure {
-                    open.fail(&plan.brief);
+                    open.fail(&plan.reason);
                 } else if overtakes && !open.failure {
-                    open.add_cause(&plan.brief);
+                    open.add_cause(&plan.reason);
                 }
             }
             if self.doing != Doing::Startup {
@@ -262,7 +262,7 @@ impl Timeline {
             failure: plan.failure,
             to: plan.generation,
             mesh_after: mesh.to_vec(),
-            ..Incident::new(&plan.brief, from, self.mesh.clone(), committed, noticed)
+            ..Incident::new(&plan.reason, from, self.mesh.clone(), committed, noticed)
         });
     }
 

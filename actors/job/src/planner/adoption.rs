@@ -28,11 +28,9 @@ pub(super) fn decide(state: &JobState, view: &View) -> Option<Vec<Command>> {
     {
         return None;
     }
-    let reason = format!("nodes that hold step {} have returned", offer.step);
     let plan = Plan {
         generation: state.generation().next(),
-        brief: reason.clone(),
-        reason,
+        reason: format!("nodes that hold step {} have returned", offer.step),
         is_excused: true,
         reached: offer.step,
         ..empty_plan(state.era, view.clock)

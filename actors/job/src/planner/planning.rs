@@ -114,8 +114,10 @@ fn new_plan(
         let micro_batches = micro_batches.unwrap_or(state.spec.parallel.micro_batches(mesh));
         Shares::even(micro_batches, mesh.degree())
     });
-    let arrangement = mesh.map(|mesh| arrangement(state, view, mesh, &members)).unwrap_or_default();
-    let Arrangement { layout, shortage, choice, spare } = arrangement;
+    let reason = match mesh {
+        Some(mesh) => because.reason + &arrangement(state, view, mesh, &members),
+        None => because.reason,
+    };
     let is_auto = view.pricing.auto().is_some() || state.sealed_mesh.is_some();
     let generation = state.generation().next();
     let mut plan = Plan {
@@ -126,8 +128,7 @@ fn new_plan(
         key: entropy,
         stop: because.stop,
         purpose,
-        reason: format!("{}{layout}{shortage}{choice}{spare}", because.reason),
-        brief: format!("{}{shortage}{spare}", because.reason),
+        reason,
         cause: None,
         shards: if is_auto { mesh.map(|mesh| mesh.shards) } else { None },
         is_excused: false,
@@ -142,28 +143,17 @@ fn new_plan(
     plan
 }
 
-/// The clauses that follow the reason of a plan. Those that do not apply are empty.
-#[derive(Default)]
-struct Arrangement {
-    layout: String,
-    /// The ranks are too few for the pipeline.
-    shortage: String,
-    /// Why `auto` has chosen the layout.
-    choice: String,
-    spare: String,
-}
-
 /// How the ranks of a plan are arranged, as far as that was asked for, and who is left over.
-fn arrangement(state: &JobState, view: &View, mesh: Mesh, members: &[Member]) -> Arrangement {
+fn arrangement(state: &JobState, view: &View, mesh: Mesh, members: &[Member]) -> String {
     let parallel = &state.spec.parallel;
-    let mut text = Arrangement::default();
-    if parallel.is_arranged() || view.pricing.auto().is_some() {
-        text.layout = format!("; {mesh}");
-    }
+    let mut text = match parallel.is_arranged() || view.pricing.auto().is_some() {
+        true => format!("; {mesh}"),
+        false => String::new(),
+    };
     if mesh.stages < parallel.stages() {
         let (ranks, stages, wanted) = (mesh.ranks(), mesh.stages, parallel.stages());
-        text.shortage =
-            format!("; {ranks} ranks are too few for {wanted} pipeline stages, using {stages}");
+        text +=
+            &format!("; {ranks} ranks are too few for {wanted} pipeline stages, using {stages}");
     }
     let train: BTreeSet<&WorkerRef> = members.iter().map(|member| &member.worker).collect();
     let mut spare = ready(state, view);
@@ -172,12 +162,12 @@ fn arrangement(state: &JobState, view: &View, mesh: Mesh, members: &[Member]) ->
     });
     if let Some((costs, given)) = view.pricing.auto() {
         let (ranks, known) = (members.len() + spare.len(), view.pricing.calibrated().is_some());
-        text.choice = format!(" (auto: {})", costs.explain(mesh, ranks as u32, given, known));
+        text += &format!(" (auto: {})", costs.explain(mesh, ranks as u32, given, known));
     }
     if !spare.is_empty() {
         let are = if spare.len() == 1 { "rank stands" } else { "ranks stand" };
         let names = node_names(spare.iter().collect());
-        text.spare = format!("; {} {are} by ({names})", spare.len());
+        text += &format!("; {} {are} by ({names})", spare.len());
     }
     text
 }

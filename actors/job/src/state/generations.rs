@@ -235,7 +235,6 @@ fn planned(plan: &Plan) -> Event {
             (0..shares.ranks()).map(|rank| shares.of(rank).len() as u32).collect()
         }),
         reason: plan.reason.clone(),
-        brief: plan.brief.clone(),
         failure: plan.failure,
         noticed: plan.noticed,
         at: plan.at,

@@ -285,7 +285,6 @@ mod tests {
             stop: Stop::Now,
             purpose: Purpose::Train,
             reason: "why".into(),
-            brief: "why".into(),
             shards: None,
             cause: None,
             is_excused: false,

@@ -1,8 +1,7 @@
 //! The encodings of what a job stores: the Raft log, its snapshots, the history and the storage
 //! heartbeat. Every release's bytes must stay readable, so these layouts only grow at their ends.
 //!
-//! The rest of the crate knows none of this. What an earlier release stored only as a sentence
-//! becomes data here, when it is read.
+//! The rest of the crate knows none of this. Only this module parses a stored sentence.
 
 mod entry;
 mod history;
@@ -17,8 +16,7 @@ mod tests;
 pub use entry::Entry;
 pub(crate) use history::StoredHistory;
 pub use log::{Annotated, Stored};
-pub use sentences::failure_kind;
-pub(crate) use sentences::incident_cause;
+pub use sentences::{failure_kind, without_layout};
 pub use state::SnapshotHead;
 
 /// A `match` that maps the listed variants of one enum to the equal ones of another. Further arms

@@ -3,7 +3,7 @@
 use job_types::{Era, Generation, Step, shares::Shares};
 use serde::{Deserialize, Serialize};
 
-use super::{copy_fields, sentences::without_layout};
+use super::copy_fields;
 use crate::plan::{Member, Plan, Purpose, Stop, Timestamp};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -41,7 +41,6 @@ impl From<&Plan> for StoredPlan {
 
 impl From<&StoredPlan> for Plan {
     fn from(plan: &StoredPlan) -> Self {
-        let brief = without_layout(&plan.reason);
-        copy_plan!(plan => Self, brief, shards: None, cause: None, is_excused: false)
+        copy_plan!(plan => Self, shards: None, cause: None, is_excused: false)
     }
 }

@@ -1,5 +1,6 @@
 //! Recovers data from the sentences in which it was stored. The literals are what was written, and
-//! do not follow later rewordings.
+//! do not follow later rewordings. The layout in the reason of a plan is still stored that way, so
+//! the planner must keep its form.
 
 use job_types::{Step, divergence::Divergence};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -7,7 +8,6 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::{
     failure::FailureKind,
     hosts::{Cause, Exclusion},
-    vocabulary::Event,
 };
 
 /// The kind of a job's failure that was stored without one.
@@ -39,8 +39,9 @@ pub(super) fn removal_kind(cause: &str) -> FailureKind {
     }
 }
 
-/// The reasons of plans without their `; pp 1 × …` and ` (auto: …)`.
-pub(super) fn without_layout(reasons: &str) -> String {
+/// The reason of a plan or the cause of an incident, without `; pp 1 × …` and ` (auto: …)`.
+#[must_use]
+pub fn without_layout(reasons: &str) -> String {
     let mut text = reasons.to_owned();
     while let Some(start) = text.find(" (auto: ") {
         let end = text[start..].find(')').map_or(text.len(), |length| start + length + 1);
@@ -54,30 +55,7 @@ pub(super) fn without_layout(reasons: &str) -> String {
     text
 }
 
-/// Reads the cause of an incident, which may have been stored with the layouts of its plans.
-pub(crate) fn incident_cause<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
-    String::deserialize(from).map(|cause| without_layout(&cause))
-}
-
-// These two derive their encodings as inherent functions, which the traits complete.
-
-impl Serialize for Event {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        Self::serialize(self, to)
-    }
-}
-
-impl<'de> Deserialize<'de> for Event {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let mut event = Self::deserialize(from)?;
-        if let Self::Planned { reason, brief, .. } = &mut event
-            && brief.is_empty()
-        {
-            *brief = without_layout(reason);
-        }
-        Ok(event)
-    }
-}
+// It derives its encoding as inherent functions, which the traits complete.
 
 impl Serialize for Exclusion {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {

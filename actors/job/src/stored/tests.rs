@@ -10,7 +10,7 @@ use crate::{
     replicated::StateMachine,
     spec::JobSpec,
     state::{Arithmetic, JobState},
-    vocabulary::{Command, Event},
+    vocabulary::Command,
 };
 
 const AT: Timestamp = Timestamp(7);
@@ -201,16 +201,11 @@ fn stored_non_writers_are_read_from_a_snapshot() {
 }
 
 #[test]
-fn stored_reasons_give_their_causes() {
+fn reasons_lose_their_layout() {
     let layout = "; pp 1 × dp_replicate 1 × dp_shard 2 (auto: in a step, a node sends an \
                   estimated 0.0 MB; each shard is on only 1 node)";
     let reasons = format!("b joins{layout}, then lost node a (x){layout}; 1 rank stands by (c)");
     assert_eq!(without_layout(&reasons), "b joins, then lost node a (x); 1 rank stands by (c)");
-
-    let line = serde_json::json!({"kind": "planned", "era": 0, "generation": 1, "mesh": [],
-        "shares": [], "reason": format!("b joins{layout}"), "failure": false, "noticed": 1, "at": 1});
-    let Ok(Event::Planned { brief, reason, .. }) = serde_json::from_value(line) else { panic!() };
-    assert_eq!((brief, reason), ("b joins".into(), format!("b joins{layout}")));
 }
 
 #[test]

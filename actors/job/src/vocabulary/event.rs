@@ -17,7 +17,7 @@ use crate::{
 /// A change of the replicated state. Its JSON is a line of `events.jsonl`, so the names of variants
 /// and fields are a stable interface.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-#[serde(remote = "Self", tag = "kind", rename_all = "snake_case")]
+#[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Event {
     NodeAdmitted {
         node: NodeId,
@@ -93,9 +93,6 @@ pub enum Event {
         /// The micro-batches of each data-parallel rank.
         shares: Vec<u32>,
         reason: String,
-        /// The reason without the layout.
-        #[serde(default)]
-        brief: String,
         failure: bool,
         /// When the cause was noticed.
         noticed: Timestamp,

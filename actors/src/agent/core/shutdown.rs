@@ -13,10 +13,7 @@ use job::{
 };
 
 use super::{Context, Workers, io::Effect, leaving::LeaveDeadline, notice::Notice};
-use crate::agent::{
-    UNKNOWN_DEADLINE,
-    ending::{Ended, Outcome},
-};
+use crate::agent::ending::{Ended, Outcome, UNKNOWN_DEADLINE};
 
 #[derive(Default)]
 pub(super) struct Shutdown {

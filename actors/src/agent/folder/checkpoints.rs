@@ -106,19 +106,8 @@ pub fn discard(
     stage.remove("").map_err(|error| format!("cannot remove a failed save: {error}"))
 }
 
-/// Publishes what is committed, and removes the saves that never will be.
-///
-/// # Errors
-/// As [`publish`].
-pub fn roll_forward(
-    folder: &Folder,
-    records: &BTreeMap<Step, CheckpointRecord>,
-) -> Result<(), String> {
-    record_pending(folder, records, None)?;
-    folder.recover().map(|_| ()).map_err(|error| error.to_string())
-}
-
-/// [`roll_forward`], which also records which checkpoints are recovery checkpoints.
+/// Publishes what is committed, and removes the saves that never will be. It also records which
+/// checkpoints are recovery checkpoints.
 pub(crate) fn roll_job_forward(folder: &Folder, job: &JobState) -> Result<(), String> {
     record_pending(folder, &job.checkpoints, Some(&Marks::of(job)))?;
     folder.recover().map(|_| ()).map_err(|error| error.to_string())

@@ -54,68 +54,6 @@ fn named(folder: &Folder, genesis: &Genesis) -> Result<JobId, String> {
     job.map_err(|_| format!("the ledger of {} has no valid job id", folder.root().display()))
 }
 
-/// What a founder finds or makes in the folder (LG-1).
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Claim {
-    /// The folder was empty: this job is its owner now.
-    New,
-    /// The folder belongs to a job of the same configuration whose control
-    /// group is gone: it goes on in a new era.
-    Resumes {
-        /// That job.
-        job: JobId,
-        /// The new era.
-        era: Era,
-        /// Its checkpoints.
-        checkpoints: Vec<Commit>,
-    },
-    /// The folder belongs to such a job, and another founder was faster.
-    Begun(Begun),
-    /// The folder belongs to another configuration.
-    Foreign(Genesis),
-    /// The folder belongs to a job of the same configuration that may be running.
-    Owned(Genesis),
-}
-
-/// Claims the folder for a job: record 0 keeps two founders from founding twice,
-/// a `Reform` record keeps two from resuming twice.
-///
-/// # Errors
-/// When the folder cannot be read or written.
-pub fn claim(
-    folder: &Folder,
-    genesis: &Genesis,
-    founder: &Founder,
-    reforms: bool,
-) -> Result<Claim, String> {
-    let text = |error: FolderError| error.to_string();
-    loop {
-        let records = folder.history().map_err(text)?;
-        if records.is_empty() {
-            match folder.append(0, &Record::Genesis(genesis.clone())) {
-                Ok(()) => return Ok(Claim::New),
-                Err(FolderError::Taken { .. }) => continue,
-                Err(error) => return Err(text(error)),
-            }
-        }
-        let Some(owner) = self::genesis(&records) else {
-            return Err(format!("the ledger of {} has no genesis record", folder.root().display()));
-        };
-        if owner.config_digest != genesis.config_digest {
-            return Ok(Claim::Foreign(owner.clone()));
-        }
-        if !reforms {
-            return Ok(Claim::Owned(owner.clone()));
-        }
-        let job = named(folder, owner)?;
-        let era = Era(newest_era(&records).unwrap_or(0) + 1);
-        return Ok(match reform(folder, era, founder)? {
-            Contest::Won { checkpoints } => Claim::Resumes { job, era, checkpoints },
-            Contest::Lost(begun) => Claim::Begun(begun),
-        });
-    }
-}
-
 /// Commits what a new job starts from, if that is a checkpoint.
 pub(crate) fn begin(folder: &Folder, initial: Option<Commit>) -> Result<Vec<Commit>, String> {
     let text = |error: FolderError| error.to_string();
@@ -155,17 +93,9 @@ pub enum Contest {
     Lost(Begun),
 }
 
-/// Begins `era`, which follows the newest that is known: of any number that try,
-/// from whatever place of the ledger, one wins (LG-3).
-///
-/// # Errors
-/// When the folder cannot be read or written.
-pub fn reform(folder: &Folder, era: Era, founder: &Founder) -> Result<Contest, String> {
-    reform_with(folder, era, founder, None)
-}
-
-/// [`reform`], recording the settings of the new era. Without any, the previous ones stay.
-pub(crate) fn reform_with(
+/// Begins `era`, which follows the newest that is known: of any number that try, from whatever
+/// place of the ledger, one wins (LG-3). Without `settings`, the previous ones stay.
+pub(crate) fn reform(
     folder: &Folder,
     era: Era,
     founder: &Founder,
@@ -457,7 +387,7 @@ pub(super) mod tests {
                     let (start, folder) = (&start, scratch.open());
                     scope.spawn(move || {
                         start.wait();
-                        reform(&folder, era, &founder(name)).expect("the folder works")
+                        reform(&folder, era, &founder(name), None).expect("the folder works")
                     })
                 });
                 let old = {
@@ -515,9 +445,9 @@ pub(super) mod tests {
     fn lg_4_a_node_that_slept_through_a_purge_is_fenced_and_finds_the_newer_era() {
         let scratch = Scratch::new("purged");
         let (zombie, current) = (scratch.open(), scratch.open());
-        assert_eq!(claim(&zombie, &genesis(), &founder("a"), false), Ok(Claim::New));
+        zombie.append(0, &Record::Genesis(genesis())).expect("the folder works");
         append_once(&zombie, Era(0), &commit(5, 0), |_| false).expect("it is the newest era");
-        reform(&current, Era(1), &founder("b")).expect("the folder works");
+        reform(&current, Era(1), &founder("b"), None).expect("the folder works");
         append_once(&current, Era(1), &commit(9, 1), |_| false).expect("it is the newest era");
         std::fs::remove_dir_all(scratch.0.join("ledger")).expect("a purge");
 
@@ -525,7 +455,7 @@ pub(super) mod tests {
         assert_eq!(seen.map(|begun| (begun.era, begun.address)), Some((Era(1), "b:29400".into())));
         let late = append_once(&zombie, Era(0), &commit(7, 0), |_| false);
         assert!(late.as_ref().is_err_and(|why| why.contains("era 1")), "{late:?}");
-        assert!(matches!(reform(&zombie, Era(1), &founder("a")), Ok(Contest::Lost(_))));
+        assert!(matches!(reform(&zombie, Era(1), &founder("a"), None), Ok(Contest::Lost(_))));
         append_once(&current, Era(1), &commit(12, 1), |_| false).expect("it still saves");
         let records = scratch.open().history().expect("the folder works");
         assert_eq!(Vec::from_iter(live(&records).into_keys()), [5, 9, 12]);
@@ -535,10 +465,9 @@ pub(super) mod tests {
     fn lg_1_an_era_that_is_over_appends_nothing() {
         let scratch = Scratch::new("over");
         let folder = scratch.open();
-        let claimed = claim(&folder, &genesis(), &founder("a"), false);
-        assert_eq!(claimed, Ok(Claim::New));
+        folder.append(0, &Record::Genesis(genesis())).expect("the folder works");
         append_once(&folder, Era(0), &commit(5, 0), |_| false).expect("it is the newest era");
-        let won = reform(&folder, Era(1), &founder("b")).expect("the folder works");
+        let won = reform(&folder, Era(1), &founder("b"), None).expect("the folder works");
         assert!(matches!(&won, Contest::Won { checkpoints } if checkpoints.len() == 1), "{won:?}");
         let late = append_once(&folder, Era(0), &commit(9, 0), |_| false);
         assert!(late.as_ref().is_err_and(|why| why.contains("era 1")), "{late:?}");

@@ -73,5 +73,5 @@ pub fn restart_as(
     spec: &job::spec::JobSpec,
 ) -> Result<Contest, String> {
     let state = JobState::found(spec.clone(), era, Timestamp(0));
-    ledger::reform_with(folder, era, founder, Some(&super::settings::Settings::of(&state)))
+    ledger::reform(folder, era, founder, Some(&super::settings::Settings::of(&state)))
 }

@@ -144,7 +144,7 @@ impl Founder<'_> {
         };
         let step = found.job.checkpoint.unwrap_or_default();
         let settings = revision.settings(step, self.policy);
-        let contest = ledger::reform_with(folder, era, &founder, Some(&settings));
+        let contest = ledger::reform(folder, era, &founder, Some(&settings));
         let Contest::Won { checkpoints } = contest.map_err(Error::Checkpoints)? else {
             return Ok(None);
         };

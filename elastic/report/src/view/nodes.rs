@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use job::{incident::History, vocabulary::Event};
+use job::{incident::History, stored::without_layout, vocabulary::Event};
 use job_types::{Incarnation, NodeId};
 use serde::Serialize;
 
@@ -45,13 +45,13 @@ impl<'a> Nodes<'a> {
             | Event::NodeRefused { node, cause, at, .. } => {
                 self.set(node, at.0, State::Absent, cause)
             }
-            Event::Planned { mesh, brief, at, .. } => {
+            Event::Planned { mesh, reason, at, .. } => {
                 self.mesh = mesh;
                 let mesh: BTreeSet<_> = mesh.iter().collect();
                 for (node, changes) in &mut self.changes {
                     let trained = changes.last().is_some_and(|last| last.1 == State::Training);
                     if trained && !mesh.contains(node) {
-                        changes.push((at.0, State::Standby, brief.clone()));
+                        changes.push((at.0, State::Standby, without_layout(reason)));
                     }
                 }
                 mesh.into_iter().for_each(|node| self.set(node, at.0, State::Training, ""));
@@ -117,7 +117,7 @@ impl<'a> Nodes<'a> {
     fn set(&mut self, node: &'a NodeId, at: u64, state: State, cause: &'a str) {
         let changes = self.changes.entry(node).or_default();
         if changes.last().is_none_or(|last| last.1 != state) {
-            changes.push((at, state, cause.to_owned()));
+            changes.push((at, state, without_layout(cause)));
         }
     }
 }

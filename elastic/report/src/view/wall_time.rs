@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use job::{
     incident::{self, History, Pause},
     reforming::LOST_QUORUM,
+    stored::without_layout,
     vocabulary::Event,
 };
 use serde::Serialize;
@@ -81,7 +82,7 @@ impl<'a> Incident<'a> {
         Self {
             start,
             end: start.saturating_add(pause.micros()),
-            causes: vec![incident.cause.clone()],
+            causes: vec![without_layout(&incident.cause)],
             is_cause_assumed: false,
             failure: incident.failure,
             ranks: (incident.mesh_before.len(), incident.mesh_after.len()),
@@ -109,7 +110,7 @@ impl<'a> WallTime<'a> {
                 self.spend_current_kind(at.0);
                 self.doing = Doing::Starting;
             }
-            Event::Planned { mesh, brief, failure, noticed, generation, at, .. } => {
+            Event::Planned { mesh, reason, failure, noticed, generation, at, .. } => {
                 let mut failure = *failure;
                 let starts_era = generation.0 == 1;
                 if let Doing::Training { logged } = self.doing {
@@ -136,7 +137,7 @@ impl<'a> WallTime<'a> {
                         incident.is_cause_assumed |= incident.causes.is_empty();
                         incident.causes.push(LOST_QUORUM.to_owned());
                     }
-                    incident.causes.push(brief.clone());
+                    incident.causes.push(without_layout(reason));
                     incident.failure |= failure;
                     incident.ranks.1 = mesh.len();
                     let kind = if mesh.is_empty() { "wait_for_nodes" } else { "abort" };
@@ -167,7 +168,7 @@ impl<'a> WallTime<'a> {
                     if let Some(cause) = last.causes.first_mut()
                         && std::mem::take(&mut last.is_cause_assumed)
                     {
-                        *cause = incident.cause.clone();
+                        *cause = without_layout(&incident.cause);
                     }
                     let restore = last.phases.get("restore").copied().unwrap_or(0);
                     let rebuild = timing.rebuild_micros.min(restore);

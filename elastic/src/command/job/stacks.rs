@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use actors::observer::stacks::{Cause, Stacks, Thread, printable};
-use job::incident::Incident;
+use job::{incident::Incident, stored::without_layout};
 
 /// The most frames shown for a thread, and the most workers named for a group.
 const MAX_FRAMES: usize = 20;
@@ -26,7 +26,7 @@ pub(super) fn lines(all: &[Stacks], incidents: &[Arc<Incident>]) -> Vec<String> 
         if groups.values().flatten().all(|stacks| stacks.cause == Cause::Waiting) {
             continue;
         }
-        let why = why.map(|why| format!(": {why}")).unwrap_or_default();
+        let why = why.map(|why| format!(": {}", without_layout(why))).unwrap_or_default();
         lines.extend([String::new(), format!("stacks in generation {generation}{why}")]);
         let has_culprit = groups.keys().any(|(cause, ..)| *cause < Cause::TimedOut);
         let mut groups: Vec<_> = groups.into_iter().collect();

@@ -13,6 +13,7 @@ use job::{
     incident::{Incident, Pause},
     plan::Purpose,
     state::{JobState, StopCause},
+    stored::without_layout,
     vocabulary::Event,
 };
 
@@ -39,7 +40,7 @@ struct Cause {
 
 impl Cause {
     fn new(failure: bool, reason: &str) -> Self {
-        Self { failure, reason: printable(reason) }
+        Self { failure, reason: without_layout(&printable(reason)) }
     }
 
     fn headline(&self) -> String {
@@ -87,12 +88,12 @@ impl Recoveries {
     /// The lines for an event. Only the node that `leads` reports it.
     pub(super) fn on_event(&mut self, event: &Event, state: &JobState, leads: bool) -> Vec<Line> {
         match event {
-            Event::Planned { generation, mesh, brief, failure, .. } => {
+            Event::Planned { generation, mesh, reason, failure, .. } => {
                 let plan = state.plan.as_ref().filter(|plan| plan.generation == *generation);
                 let open = state.incidents().last().filter(|it| it.resumed.is_none());
                 let open = open.filter(|it| it.to == *generation);
                 let mut lines = Vec::from_iter(self.release());
-                let cause = Cause::new(*failure, brief);
+                let cause = Cause::new(*failure, reason);
                 let is_restart = open.is_some_and(|open| was_requested(open, state.stop_cause()));
                 let trains = plan.is_some_and(|plan| plan.purpose == Purpose::Train);
                 if leads && open.is_some() && trains && !mesh.is_empty() && !is_restart {
@@ -167,7 +168,7 @@ pub(super) fn list(state: &JobState) -> String {
             "  {}, step {}: {}. {outcome}\n",
             overview::time(incident.noticed),
             incident.committed.max(incident.restore.unwrap_or_default()),
-            printable(&incident.cause)
+            without_layout(&printable(&incident.cause))
         )
     });
     format!("{}{part}:\n{}", counted(count as usize, "failure"), String::from_iter(rows))
@@ -317,9 +318,9 @@ mod tests {
 
     #[test]
     fn a_later_cause_that_the_incident_has_is_not_repeated() {
-        let cause = "b joins, then lost node x".into();
+        let cause = "b joins; pp 1 × dp_shard 2, then lost node x".into();
         let incident = Incident { cause, ..rollback() };
-        let held = Some(Cause::new(true, "lost node x"));
+        let held = Some(Cause::new(true, "lost node x; pp 1 × dp_shard 1"));
         assert_eq!(unprinted_cause(&incident, held, false), "! b joins, then lost node x.");
     }
 

@@ -17,7 +17,9 @@ use crate::{
 pub(super) const SEARCHED_ROUNDS: usize = 64;
 
 impl Estimator {
-    /// See [`super::Run::round_size`].
+    /// The most micro-batches, up to `limit`, that a rank can run together with `spare` bytes
+    /// beyond the needs of one at a time: all that it has, or a power of two. It is 1 without FSDP
+    /// and in a pipeline. On CPUs, `gpu` is `None`.
     #[must_use]
     pub fn round_size(
         &self,

@@ -94,14 +94,6 @@ impl Buffer {
     pub fn typed<T: Element>(&self) -> Result<&[T], Error> {
         self.view().typed()
     }
-
-    /// The elements as a slice.
-    ///
-    /// # Errors
-    /// [`Error::Refused`] when they are of another type.
-    pub fn typed_mut<T: Element>(&mut self) -> Result<&mut [T], Error> {
-        self.view_mut().typed()
-    }
 }
 
 impl fmt::Debug for Buffer {

@@ -120,13 +120,9 @@ mod tests {
         assert_eq!(marks_on_new_host(&folder), [false, true]);
         let resumes_from = || restart::find(&folder, None).unwrap().unwrap().job.checkpoint;
         assert_eq!(resumes_from(), Some(Step(5)));
-        let why = Divergence { first: Step(8), last: Step(9) }.to_string();
-        job.execute(Command::Fail {
-            why,
-            final_: true,
-            at: Timestamp(1),
-            kind: Default::default(),
-        });
+        let divergence = Divergence { first: Step(8), last: Step(9) };
+        let (why, kind) = (divergence.to_string(), job::failure::FailureKind::Diverged(divergence));
+        job.execute(Command::Fail { why, final_: true, at: Timestamp(1), kind });
         restart::record_end(&folder, &job, 1);
         assert_eq!(resumes_from(), Some(Step(2)));
     }
