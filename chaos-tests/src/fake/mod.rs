@@ -30,7 +30,7 @@ use actors::worker::{
     Applied, Connector, Factory, Monitor, Settings, Snapshot, Start, Trainer, TrainerError,
 };
 use config::{Config, schema::AsyncMode};
-use job::report::Digests;
+use job::{failure::FailureKind, report::Digests};
 use job_types::{
     Step, Token, codec,
     divergence::Divergence,
@@ -104,6 +104,7 @@ impl Factory for FakeFactory {
             save: duration(SAVE_MICROS)?,
             after_save: std::env::var(AFTER_SAVE).unwrap_or_default(),
             saved: None,
+            divergence: None,
             state: None,
             prepared: None,
             place: None,
@@ -133,6 +134,7 @@ struct FakeTrainer {
     after_save: String,
     /// The step of the latest snapshot.
     saved: Option<u64>,
+    divergence: Option<Divergence>,
     state: Option<State>,
     prepared: Option<Sum>,
     place: Option<(u32, Shares)>,
@@ -236,6 +238,10 @@ impl Trainer for FakeTrainer {
         self.after_save == "stop" && self.saved.is_some()
     }
 
+    fn failure_kind(&mut self) -> FailureKind {
+        self.divergence.map_or(FailureKind::Other, FailureKind::Diverged)
+    }
+
     fn prepare(
         &mut self,
         mesh: &mut dyn Communicator,
@@ -246,7 +252,8 @@ impl Trainer for FakeTrainer {
         let state = self.state()?;
         if self.after_save == "diverge" && self.saved.is_some_and(|saved| state.step > saved + 20) {
             let step = Step(state.step);
-            return Err(fatal(Divergence { first: step, last: step }.to_string()));
+            let divergence = self.divergence.insert(Divergence { first: step, last: step });
+            return Err(fatal(divergence.to_string()));
         }
         let own = shares.of(rank as usize);
         let mut leaves = Vec::with_capacity(own.len());
