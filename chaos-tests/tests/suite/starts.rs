@@ -132,7 +132,9 @@ fn campaign_every_kind_of_start_gives_the_weights_of_the_first_run() {
             let flags = format!("--dump-folder branch-{name} {branch} outputs/checkpoint/step-2");
             assert_eq!(user.train(workers, &flags), first, "{keys} {flags}");
             user.copy_step(name);
-            let flags = format!("--dump-folder bare-{name} {branch} {name}/checkpoint");
+            // Without a ledger the earlier rate is unknown, and a new fine-tune has a lower one.
+            let flags =
+                format!("--dump-folder bare-{name} --optimizer.lr 8e-4 {branch} {name}/checkpoint");
             assert_eq!(user.train(workers, &flags), first, "{keys} {flags}");
             let flags = format!("--dump-folder {name}");
             assert_eq!(user.train(workers, &flags), first, "{keys} {flags}");

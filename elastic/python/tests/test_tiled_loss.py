@@ -214,7 +214,7 @@ def test_token_rows_never_copy_the_head_and_a_job_that_began_so_is_told(stored, 
 def records_tiles(folder):
     entries = sorted(Path(folder, "checkpoint/ledger").glob("*.json"))
     configurations = [text for path in entries if "script_facts" in (text := path.read_text())]
-    return "tiled_loss=true" in configurations[-1]
+    return bool(re.search("tiled_loss=(true|rows)", configurations[-1]))
 
 
 def test_a_stored_job_keeps_its_whole_logits(monkeypatch):
