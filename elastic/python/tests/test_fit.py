@@ -5,6 +5,7 @@ import itertools
 import os
 import random
 import re
+import resource
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -161,6 +162,20 @@ def test_the_trained_parameters_cannot_change(where: str, change: str, shard: bo
     job = {"model": model, "optimizer": optimizer, "validation": torch.ones(2, 2), "shard": shard}
     with pytest.raises(RuntimeError, match=f"^{change} .* learning rate"):
         fit(**job, steps=1, **{where: loss if where == "loss" else callback})
+
+
+def test_a_micro_batch_reuses_the_pages_of_the_one_before() -> None:
+    faults = []
+
+    def loss(model: nn.Module, batch: Tensor) -> Any:
+        before = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
+        activations = [b"1" * (1 << 20) for _ in range(100)]
+        faults.append(resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - before)
+        return model(batch).mean() * len(activations)
+
+    fit(loss=loss, steps=2)
+    # They have 25,600 pages.
+    assert faults[-1] < 2_000, faults
 
 
 def test_a_loss_may_freeze_a_parameter() -> None:

@@ -1,5 +1,6 @@
 """This process's device, seeds and other global settings on which reproducibility depends."""
 
+import ctypes
 import hashlib
 import os
 import random
@@ -21,6 +22,8 @@ script_seed: int | None = None
 adopted_seed: int | None = None
 # The purposes of the random numbers in the data's fingerprint.
 FINGERPRINT = [("fingerprint",), ("head",)]
+# From glibc's malloc.h.
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
 
 
 def warn(text: str) -> None:
@@ -121,6 +124,15 @@ def reseed(*purpose: object) -> None:
             generator.manual_seed(seed)
     random.seed(seed)
     np.random.seed(seed % 2**32)
+
+
+def keep_freed_memory() -> None:
+    """Otherwise glibc may return each micro-batch's activations, and the next faults them in."""
+    is_chosen = any(name.startswith(("MALLOC_", "GLIBC_TUNABLES")) for name in os.environ)
+    if not is_chosen and (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)):
+        mallopt(M_TRIM_THRESHOLD, -1)
+        # That stops glibc from raising this threshold, which it would do up to this size.
+        mallopt(M_MMAP_THRESHOLD, 32 << 20)
 
 
 def prepare_process() -> None:

@@ -15,7 +15,7 @@ from ._base import presence, rehearsal
 from ._gpus import warn_of_foreign_memory
 from ._inspection.only_call import check_is_only_call
 from ._model.tokenizer import describe_tokenizer
-from ._process import reseed, setting
+from ._process import keep_freed_memory, reseed, setting
 from ._state.restored import warn_of_unknown_names
 from ._training.checks import check_replica
 from ._training.determinism import require_determinism
@@ -62,6 +62,8 @@ def turns(script: Script, keys: dict[str, str]) -> Generator[Turn, None, None]:
     if script.described and "tokenizer" not in script.described:
         script.described |= describe_tokenizer(script.model, script.described)
     script.start()
+    if script.device.type == "cpu":
+        keep_freed_memory()
     with ExitStack() as cleanup:
         cleanup.enter_context(closing(script.data.workers))
         if run:
