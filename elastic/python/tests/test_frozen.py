@@ -52,6 +52,9 @@ def test_frozen_weights_that_fit_are_gathered_once_and_keep_the_bits() -> None:
         for counts in (steps[2], steps[3]):
             assert (counts["frozen"], counts["trained"], counts["tables"]) == (0, TRAINED, 0)
             assert counts["copied"] + counts["checksummed"] <= 4 * TRAINED
+            # Only the first of four micro-batches swaps the 73 weights in and out, for two passes.
+            assert 0 < counts["swapped"] <= 4 * 73
+            assert counts["summed"] == 4 * 24
         # A validation has the memory that it would have without them.
         assert steps[4]["frozen"] > FROZEN
 
@@ -84,6 +87,11 @@ def test_campaign_a_forward_pass_that_changes_a_frozen_weight_is_named() -> None
     assert "changes the frozen" in run(1, SCRIPT, "--", "in-place").finish(3)
     # The script asserts that training has left its frozen weights as they were.
     assert len(alone("max-norm")) > 0
+
+
+def test_campaign_a_later_micro_batch_loses_no_gradient_of_a_weight_outside_its_unit() -> None:
+    output = run(2, "--min-nodes=2", SCRIPT, "--", "astray").finish(3)
+    assert "layers.2.down.weight got a gradient after its unit's backward pass" in output, output
 
 
 def test_a_round_keeps_the_bits_if_a_micro_batch_changes_a_distant_unit() -> None:

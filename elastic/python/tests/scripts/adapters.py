@@ -14,8 +14,10 @@ from torch import nn
 
 import elastic
 from elastic._model import blocks
+from elastic._model.units import Weight
 from elastic._sharding.sharded import Sharded
 from elastic._sharding.switching import Tables
+from elastic._sharding.unit_gradients import Tree
 
 mode = sys.argv[1] if len(sys.argv) > 1 else ""
 # Of eight layers, the one that "distant" changes is still three away from the one that runs.
@@ -52,6 +54,8 @@ def count(owner, name, key, amount) -> None:
 count(blocks, "copy", "copied", lambda to, _: to[2])
 count(blocks, "word_sums", "checksummed", lambda parts: sum(part[2] for part in parts))
 count(Tables, "changed", "tables", lambda tables: len(tables.tables))
+count(Weight, "show", "swapped", lambda *_: 1)
+count(Tree, "put", "summed", lambda *_: 1)
 empty = blocks.empty
 # The memory that Rust has allocated in this step, and not yet freed.
 live = weakref.WeakValueDictionary()
@@ -101,6 +105,9 @@ class Model(nn.Module):
         for at, layer in enumerate(self.layers):
             if at == 2 and (mode == "distant" or (mode == "distant-later" and steps_done[0])):
                 self.layers[-3].gain = 1 / (1 + int(ids[0, 0]))
+            # That sample is the second micro-batch of step 1.
+            if at == 0 and mode == "astray" and torch.equal(ids[0], data[33]):
+                hidden = hidden * self.layers[2].down.weight
             hidden = layer(hidden)
         return hidden
 

@@ -7,6 +7,8 @@ import mmap
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import accumulate
 
 import torch
 from torch import Tensor, nn
@@ -109,6 +111,21 @@ class Unit:
     # An embedding with `max_norm` rewrites its frozen weights, so each step needs a new copy.
     rewrites_frozen: bool = False
     is_shown: bool = False
+
+    @cached_property
+    def parameter_ids(self) -> set[int]:
+        """Each call of `id` runs the worker's audit hooks."""
+        return {id(weight.parameter) for weight in self.weights}
+
+    @cached_property
+    def trained(self) -> list[Weight]:
+        return [weight for weight in self.weights if weight.is_trained]
+
+    @cached_property
+    def is_dense(self) -> bool:
+        """Whether the trained weights fill their buffer in this order, without padding."""
+        starts = [0, *accumulate(weight.nbytes for weight in self.trained)]
+        return starts == [*(weight.offset for weight in self.trained), self.sizes[0]]
 
     def allocate(self, device: torch.device) -> tuple[Memory | None, Memory | None]:
         """Returns the memory that has yet to be filled with trained and with frozen weights."""

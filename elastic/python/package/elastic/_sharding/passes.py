@@ -127,6 +127,8 @@ class Passes:
         self.resident: set[int] = set()
         # If true, no unit is freed during a step, and frozen weights also stay between steps.
         self.keeps = False
+        # Whether the parameters still have their values from this step's previous micro-batch.
+        self.is_lingering = False
         # Each unit's successor in the previous forward pass, for prefetching.
         self.following: dict[int, int | None] = {at - 1: at for at in range(1, len(units))}
         self.is_running = False
@@ -182,28 +184,49 @@ class Passes:
         return tuple(map(one, args)), {name: one(value) for name, value in kwargs.items()}
 
     @contextmanager
-    def running(self) -> Iterator[None]:
-        """Wraps a micro-batch or round, which must call `need(0)`. A mesh failure ends it."""
+    def running(self, lingers: bool) -> Iterator[None]:
+        """Wraps a micro-batch or round, which must call `need(0)`. A mesh failure ends it.
+
+        If it `lingers`, kept weights stay in their parameters for the next such pass: swapping
+        hundreds of adapters in and out is slow. So only the first of these passes refuses a use
+        outside the unit. In the others, such a use gets its gradient or fails as a late one.
+        """
+        if not lingers:
+            self.stop_lingering()
         self.reset()
         self.is_running, self.stopwatch.marks = True, []
-        for weight in self.cast_weights:
+        for weight in () if self.is_lingering else self.cast_weights:
             weight.hide(weight.dtype)
         self.stopwatch.toggle()
+        stays = False
         try:
             with suppress(Interrupted):
                 yield
                 if self.take is None:
                     self.following[self.current] = None
+                stays = lingers and self.take is not None
         finally:
             self.stopwatch.toggle()
             self.is_running = self.is_void = False
-            for at in self.resident:
-                self.units[at].hide()
-            for weight in self.cast_weights:
-                weight.hide(weight.own_dtype)
+            self.is_lingering = stays
+            if not stays:
+                self.hide()
+
+    def hide(self) -> None:
+        """Empties the parameters, as they are between passes."""
+        for at in self.resident:
+            self.units[at].hide()
+        for weight in self.cast_weights:
+            weight.hide(weight.own_dtype)
+
+    def stop_lingering(self) -> None:
+        if self.is_lingering:
+            self.is_lingering = False
+            self.hide()
 
     def free(self) -> None:
         """Frees the gathered units. Call it between micro-batches, when the weights may change."""
+        self.stop_lingering()
         while self.resident:
             self.units[self.resident.pop()].free(keeps_frozen=self.keeps)
 
@@ -223,6 +246,9 @@ class Passes:
 
     def need(self, at: int) -> None:
         """Gives unit `at`'s parameters their values. In a round, other lanes may run first."""
+        # Its gather has ended, so `wait` only reports progress and notices a failed mesh.
+        if self.is_lingering and self.units[at].is_shown and self.collectives.wait(at):
+            return
         if self.pause and self.pause(Place(self.take is not None, at)):
             # The other lanes may have freed the units that this lane is running.
             for unit in {self.current, *(one for one, _, _ in self.entered)} - {0, at}:
@@ -311,7 +337,8 @@ class Passes:
             call = max(calls, default=len(self.calls))
         else:
             check_output(self.units[at], output)
-            self.units[at].hide()
+            if not self.is_lingering:
+                self.units[at].hide()
             call, span = len(self.calls), range(first, next_sequence_number())
             is_reentrant = is_recomputed_later()
             self.is_reentrant |= is_reentrant
@@ -389,7 +416,7 @@ def check_casts(loss: Tensor, units: list[Unit]) -> None:
 
 def check_output(unit: Unit, output: object) -> None:
     """Refuses an output that is a view of the unit's weights, which are freed after it returns."""
-    own = {id(weight.parameter) for weight in unit.weights}
+    own = unit.parameter_ids
     if any(id(tensor) in own or id(tensor._base) in own for tensor in tensors_in(output)):
         name = type(unit.module).__name__
         raise TypeError(f"the unit {name} returns a view of its weights: choose others with units=")

@@ -273,7 +273,7 @@ class Sharded(Script):
         return digest((values @ values).softmax(1))
 
     @contextmanager
-    def running(self, keeps_weights: bool = False) -> Iterator[None]:
+    def running(self, keeps_weights: bool = False, is_step: bool = False) -> Iterator[None]:
         """Only a pass that can be repeated after running out of memory may keep the weights."""
         self.passes.set_keeping(keeps_weights)
         # The mesh may have changed after the final export, and the model runs once more.
@@ -281,7 +281,7 @@ class Sharded(Script):
         versions = self.versions()
         frozen_versions = self.frozen_versions()
         try:
-            with self.passes.running():
+            with self.passes.running(lingers=keeps_weights and is_step):
                 yield
         finally:
             self.drop_gradients()
@@ -316,10 +316,11 @@ class Sharded(Script):
     def keep_weights(self, keeps: bool) -> None:
         self.keeps_weights = keeps
 
-    def run_differentiating(self, work: Callable[[], Result]) -> Result | None:
+    def run_differentiating(self, work: Callable[[], Result], step: int = 0) -> Result | None:
         """Runs a micro-batch or a round. Returns `None` if the mesh fails."""
         result = None
-        with self.running(self.keeps_weights), patched(self.access, is_differentiating=True):
+        running = self.running(self.keeps_weights, is_step=step > 0)
+        with running, patched(self.access, is_differentiating=True):
             try:
                 self.passes.need(0)
                 result = work()
@@ -347,8 +348,8 @@ class Sharded(Script):
             if late:
                 raise RuntimeError(
                     f"{late} got a gradient after its unit's backward pass had ended, as from a "
-                    "backward() in a hook. A sharded micro-batch has one backward pass: pass "
-                    "shard=False"
+                    "backward() in a hook or a use outside that unit. A sharded micro-batch has "
+                    "one backward pass: pass shard=False"
                 )
             # Without a backward pass, as in an empty micro-batch, Rust still awaits each unit.
             if self.passes.take is None:
@@ -361,7 +362,8 @@ class Sharded(Script):
 
     def backward(self, step: int, index: int, samples: list[int], merges: int) -> tuple[float, int]:
         sums = Sums(self.passes, [Wave(1, self.trained[0].dtype)])
-        loss = self.run_differentiating(partial(self.differentiate, step, index, samples, sums))
+        work = partial(self.differentiate, step, index, samples, sums)
+        loss = self.run_differentiating(work, step)
         self.used |= sums.used
         return loss or (0.0, 0)
 
@@ -380,7 +382,7 @@ class Sharded(Script):
 
         with closing(sums):
             if self.keeps_weights:
-                losses = self.run_sequentially(work, len(micro_batches))
+                losses = self.run_sequentially(work, len(micro_batches), step)
             else:
                 losses = self.run_differentiating(
                     lambda: Round(self, sums, work, len(micro_batches)).run()
@@ -388,12 +390,14 @@ class Sharded(Script):
         self.used |= sums.used
         return losses or []
 
-    def run_sequentially(self, work: Callable[[int], Result], size: int) -> list[Result] | None:
+    def run_sequentially(
+        self, work: Callable[[int], Result], size: int, step: int
+    ) -> list[Result] | None:
         """A round with kept weights has no all-gathers to share, so it needs no lanes."""
         results = []
         marks = []
         for lane in range(size):
-            if (result := self.run_differentiating(partial(work, lane))) is None:
+            if (result := self.run_differentiating(partial(work, lane), step)) is None:
                 return None
             results.append(result)
             marks += self.passes.stopwatch.marks
@@ -510,6 +514,7 @@ class Sharded(Script):
         self, step: int, scale: float | None, micro_batches: int
     ) -> tuple[float, int, tuple[int, int] | None]:
         """Runs after Rust's optimizer step. Returns learning rate, data time and GPU memory."""
+        self.passes.stop_lingering()
         self.check_micro_batches()
         reseed(step, "update")
         self.trial = None

@@ -10,8 +10,12 @@ from torch import Tensor
 from .._base.tensors import Memory, memory_of
 from .._model.absent import unguarded
 from .._model.blocks import uninitialized, word_sum
-from .._model.units import Weight
+from .._model.units import Unit, Weight
 from .passes import Passes
+
+# Up to this size, a unit's gradients are summed as one tensor. A GPU copies so many bytes in about
+# the time of two kernel launches, and each weight would need launches of its own.
+MAX_FLAT_BYTES = 16 << 20
 
 
 def take_gradients(weights: list[Weight]) -> dict[Weight, Tensor]:
@@ -62,7 +66,7 @@ class Partial(NamedTuple):
 
 
 class Tree:
-    """Adds one weight's gradients of a wave, in the order and the dtype of Rust's reduction."""
+    """Adds a wave's gradients of a weight or unit, in the order and dtype of Rust's reduction."""
 
     def __init__(self, dtype: torch.dtype) -> None:
         self.dtype = dtype
@@ -124,7 +128,7 @@ class Sums(Gradients):
         self.waves = waves
         # For each lane, its wave and its position there.
         self.places = [(i, place) for i, wave in enumerate(waves) for place in range(wave.size)]
-        self.trees: dict[tuple[int, Weight], Tree] = {}
+        self.trees: dict[tuple[int, Weight | Unit], Tree] = {}
         # A bit for each trained weight that has a gradient.
         self.used = 0
 
@@ -132,10 +136,10 @@ class Sums(Gradients):
         """Frees the partial sums of a round that has failed. Its traceback refers to them."""
         self.trees.clear()
 
-    def tree(self, wave: int, weight: Weight) -> Tree:
-        if (wave, weight) not in self.trees:
-            self.trees[wave, weight] = Tree(self.waves[wave].dtype)
-        return self.trees[wave, weight]
+    def tree(self, wave: int, summed: Weight | Unit) -> Tree:
+        if (wave, summed) not in self.trees:
+            self.trees[wave, summed] = Tree(self.waves[wave].dtype)
+        return self.trees[wave, summed]
 
     def add(self, lane: int, weight: Weight, gradient: Tensor) -> None:
         wave, position = self.places[lane]
@@ -148,30 +152,52 @@ class Sums(Gradients):
     def finish(self, lane: int, unit: int) -> None:
         if lane in self.finished[unit]:
             return
-        super().finish(lane, unit)
-        trained = [weight for weight in self.passes.units[unit].weights if weight.is_trained]
+        own = self.passes.units[unit]
         wave, position = self.places[lane]
-        for tree in (self.tree(wave, weight) for weight in trained):
-            if not tree.has(position):
-                tree.put(position, None)
+        # A lane adds the root's gradients one by one, as they arrive.
+        is_flat = unit > 0 and own.sizes[0] <= MAX_FLAT_BYTES
+        if is_flat:
+            self.finished[unit].add(lane)
+            self.tree(wave, own).put(position, self.take_flat(own))
+        else:
+            super().finish(lane, unit)
+            for tree in (self.tree(wave, weight) for weight in own.trained):
+                if not tree.has(position):
+                    tree.put(position, None)
         if len(self.finished[unit]) == len(self.places):
-            sums = [self.pack(wave, unit, trained) for wave in range(len(self.waves))]
+            sums = [self.total(wave, own, is_flat) for wave in range(len(self.waves))]
             self.passes.collectives.finish(unit, sums)
 
-    def pack(self, wave: int, unit: int, trained: list[Weight]) -> Memory | None:
-        """Moves a wave's sums of a unit into one buffer."""
+    def take_flat(self, unit: Unit) -> Tensor | None:
+        """Moves a micro-batch's gradients of a unit into one buffer."""
+        taken = take_gradients(unit.weights)
+        found = {w: gradient.to_dense() for w, gradient in taken.items() if w.is_trained}
+        if not found:
+            return None
+        self.used |= sum(1 << weight.index for weight in found)
+        # Of a single tensor, this would be no copy.
+        if unit.is_dense and 1 < len(found) == len(unit.trained):
+            return torch._C._nn.flatten_dense_tensors(list(found.values()))
+        return self.pack(unit, found, unit.trained[0].dtype)
+
+    def total(self, wave: int, unit: Unit, is_flat: bool) -> Memory | None:
+        """Takes a wave's sum of a unit."""
         dtype = self.waves[wave].dtype
         empty = Tree(dtype)
-        totals = {w: self.trees.pop((wave, w), empty).total() for w in trained}
+        if is_flat:
+            flat = self.trees.pop((wave, unit), empty).total()
+            return None if flat is None else memory_of(flat.to(dtype))
+        totals = {w: self.trees.pop((wave, w), empty).total() for w in unit.trained}
         sums = {weight: total for weight, total in totals.items() if total is not None}
-        if not sums:
-            return None
-        itemsize = trained[0].dtype.itemsize
-        length = self.passes.units[unit].sizes[0] // itemsize
-        flat = uninitialized(length * dtype.itemsize, self.passes.device)
-        if len(sums) < len(trained):
+        return memory_of(self.pack(unit, sums, dtype)) if sums else None
+
+    def pack(self, unit: Unit, values: dict[Weight, Tensor], dtype: torch.dtype) -> Tensor:
+        """Copies `values` into a buffer with the unit's layout. Other weights get zeros."""
+        itemsize = unit.trained[0].dtype.itemsize
+        flat = uninitialized(unit.sizes[0] // itemsize * dtype.itemsize, self.passes.device)
+        if len(values) < len(unit.trained):
             flat.zero_()
         elements = flat.view(dtype)
-        places = [elements.as_strided(w.shape, w.strides, w.offset // itemsize) for w in sums]
-        torch._foreach_copy_(places, list(sums.values()))
-        return memory_of(flat)
+        places = [elements.as_strided(w.shape, w.strides, w.offset // itemsize) for w in values]
+        torch._foreach_copy_(places, list(values.values()))
+        return elements
