@@ -68,6 +68,32 @@ def test_each_trainer_resumes_the_other_one_s_checkpoint(head: str, shard: bool)
     assert_same(*found)
 
 
+@pytest.mark.parametrize("kind", ["plain", "own train", "in eval mode"])
+def test_a_micro_batch_skips_only_a_train_call_that_changes_nothing(kind: str) -> None:
+    trainer = build(ours, "lora", max_steps=1, gradient_accumulation_steps=4, eval_strategy="no")
+    norm, calls, modes = trainer.model.base_model.model.model.norm, [], []
+
+    def note(self: Any, name: str, value: Any) -> None:
+        calls.append(name)
+        torch.nn.Module.__setattr__(self, name, value)
+
+    def train(self: Any, mode: bool = True) -> Any:
+        return torch.nn.Module.train(self, mode)
+
+    class Evaluates(transformers.TrainerCallback):
+        def on_step_begin(self, *_: Any, **__: Any) -> None:
+            norm.train(kind != "in eval mode")
+            calls.clear()
+
+    methods = {"__setattr__": note} | ({"train": train} if kind == "own train" else {})
+    norm.__class__ = type("Norm", (type(norm),), methods)
+    norm.register_forward_pre_hook(lambda *_: modes.append((norm.training, len(calls))))
+    trainer.add_callback(Evaluates)
+    trainer.train()
+    assert all(mode for mode, _ in modes)
+    assert modes[-1][1] - modes[-4][1] == (0 if kind == "plain" else 3)
+
+
 def test_a_resume_loads_fused_experts() -> None:
     whole = outcome(build(stock, "experts"))
     resumed = outcome(build(ours, "experts"), resume_from_checkpoint="out/checkpoint-3")

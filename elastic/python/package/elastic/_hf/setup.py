@@ -114,6 +114,7 @@ class Setup:
             self.check_untrained_tokens()
         self.script, self.keys = self.job().build()
         self.progress.tracker = self.script.tracker
+        self.step.trainable = self.script.trainable
         self.owners = Owners(trainer, self.script.tracker)
         self.keys |= {key: json.dumps(value) for key, value in self.extra_config_keys()}
         self.script.facts, self.script.state.first_step = self.facts(), self.origin.step

@@ -23,6 +23,7 @@ from .._base.source import LIBRARIES, names_of, own_methods, package
 from .._base.wire import decode, encode
 from .._data.batches import Generators
 from .._inspection.processes import Processes
+from .._model.trainable import Trainable
 from .._model.units import is_compiled
 from .._process import device
 from .._sharding.passes import autograd_nodes
@@ -74,16 +75,19 @@ class TrainingStep(Accumulating):
         has_own_step = any(allowed.overrides(trainer, "training_step"))
         uses = names_of(trainer) if has_own_step else ()
         self.has_own_backward = self.is_sharded and "backward" in uses
+        # A compiled model passes assignments on to the one that it wraps.
+        self.can_skip_train = not (has_own_step or is_compiled(trainer.model))
         # The number of devices that the script sees in a micro-batch.
         self.devices = 1 if self.is_legacy else self.processes.devices
         # The loss that the latest micro-batch passed to its first backward pass.
         self.first_loss: Tensor | None = None
         # Undoes the running micro-batch, for as long as it may be restarted.
         self.undo: Callable[[], None] | None = None
+        # Set once the job is built.
+        self.trainable: Trainable | None = None
         # The stock `floating_point_ops` walks the whole model for a count that never changes.
         count = getattr(trainer.model, "num_parameters", None)
         self.cached_counts = {"num_parameters": cache(count)} if count else {}
-        # A compiled model passes assignments on to the one that it wraps.
         if any(allowed.overrides(trainer, "floating_point_ops")) or is_compiled(trainer.model):
             self.cached_counts = {}
 
@@ -208,6 +212,7 @@ class TrainingStep(Accumulating):
             if self.has_own_backward:
                 stack.enter_context(OwnBackward(trainer.model, noted_backward))
             trl_logs = stack.enter_context(trl_metrics(trainer))
+            stack.enter_context(self.skipping_train())
             loss = self.training_step(batch, items)
         if self.first_loss is None:
             note_loss(loss)
@@ -219,6 +224,18 @@ class TrainingStep(Accumulating):
         with patched(trainer.model, **self.cached_counts):
             metrics = float(trainer.floating_point_ops(batch)), tokens, trl_logs, logs
         return loss.item() * (scale / self.weight(own_items)), self.weight(own_items), metrics
+
+    def skipping_train(self) -> ExitStack:
+        """The stock step begins with `model.train()`, which is slow even if it changes nothing."""
+        model, trainable, first_call = self.trainer.model, self.trainable, ExitStack()
+        if self.can_skip_train and trainable and trainable.has_plain_train:
+
+            def train(mode: bool = True) -> Any:
+                first_call.close()
+                return model if mode is True and trainable.is_training() else model.train(mode)
+
+            first_call.enter_context(patched(model, train=train))
+        return first_call
 
     def training_step(self, batch: Any, items: Any) -> Tensor:
         loss: Tensor = self.trainer.training_step(self.trainer.model, batch, items)

@@ -228,7 +228,7 @@ class Training:
             given = data.given if isinstance(data, Sampled) else setup.batches
             progress.micro_batches = min(done * setup.micro_batches, given)
         state.epoch = progress.epoch + progress.micro_batches / setup.epoch_length
-        if not all(module.training for module in self.script.trainable.modules):
+        if not self.script.trainable.is_training():
             trainer.model.train()
         self.fire("on_step_end")
         self.log_evaluate_save()

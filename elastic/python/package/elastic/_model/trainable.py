@@ -4,7 +4,7 @@ Freezing a parameter is allowed: it then has no gradient, as one that the loss d
 """
 
 from collections.abc import Iterator
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Any
 
 from torch import Tensor, nn
@@ -20,6 +20,7 @@ ADVICE = (
     "fit with requires_grad=True in a parameter group of its own, and schedule that group's "
     "learning rate to be 0 for the other steps"
 )
+PLAIN_TRAIN = ("torch.nn.modules.module", "transformers.modeling_utils")
 
 
 class Trainable:
@@ -39,27 +40,38 @@ class Trainable:
         self.modules = list(self.model.modules())
         self.namespaces = list(map(vars, self.modules))
         self.structure = Copies(self.current_tables())
+        # Whether `model.train()` does nothing but set the modules' flags.
+        self.has_plain_train = all(
+            getattr(one.train, "__module__", "") in PLAIN_TRAIN
+            and not vars(one).get("_use_kernels")
+            for one in self.modules
+        )
 
-    def current_tables(self) -> list[Any]:
+    def current_tables(self, is_quick: bool = False) -> list[Any]:
         """Deleting from a `ModuleList` gives it a new dict, so the tables are looked up anew."""
-        return [
-            *map(itemgetter("_modules"), self.namespaces),
-            *map(itemgetter("_parameters"), self.namespaces),
-            *map(itemgetter("params"), self.optimizer.param_groups),
-        ]
+        if not is_quick:
+            self.module_tables = [
+                *map(itemgetter("_modules"), self.namespaces),
+                *map(itemgetter("_parameters"), self.namespaces),
+            ]
+        return [*self.module_tables, *map(itemgetter("params"), self.optimizer.param_groups)]
+
+    def is_training(self) -> bool:
+        return all(map(attrgetter("training"), self.modules))
 
     def current_places(self) -> dict[Tensor, tuple[int, int]]:
         """Each of the optimizer's parameters with its group and its index there."""
         groups = enumerate(self.optimizer.param_groups)
         return {p: (at, index) for at, group in groups for index, p in enumerate(group["params"])}
 
-    def check(self) -> None:
-        for name, change in self.changes():
+    def check(self, is_quick: bool = False) -> None:
+        """A quick check misses a module's table that was replaced and not changed."""
+        for name, change in self.changes(is_quick):
             raise RuntimeError(f"{uncompiled(name)} was {change} during training, but {ADVICE}")
 
-    def changes(self) -> Iterator[tuple[str, str]]:
+    def changes(self, is_quick: bool) -> Iterator[tuple[str, str]]:
         yield from ((name, "unfrozen") for name, p in self.frozen.items() if p.requires_grad)
-        if native.identities(self.current_tables()) == self.structure.identities:
+        if native.identities(self.current_tables(is_quick)) == self.structure.identities:
             return
         names: dict[Tensor, str] = {p: name for name, p in self.model.named_parameters()}
         places = self.current_places()

@@ -503,7 +503,7 @@ class Script:
                 self.loss.before_run(self.rehearse)
                 result = self.loss.run(batch, counts, backward)
             loss, weight, self.metrics[index] = result
-            self.trainable.check()
+            self.trainable.check(is_quick=True)
             self.check_once_per_step(step)
             return loss, weight
         mean, weight = self.mean_and_weight(batch, size)
@@ -545,7 +545,7 @@ class Script:
     def mean_and_weight(self, batch: Any, size: int) -> tuple[Tensor, int]:
         assert callable(self.loss)
         result = self.loss(self.model, batch)
-        self.trainable.check()
+        self.trainable.check(is_quick=True)
         mean, weight = result if isinstance(result, tuple) else (result, size)
         if not isinstance(mean, Tensor) or mean.numel() != 1:
             found = f"shape {list(mean.shape)}" if isinstance(mean, Tensor) else type(mean).__name__
