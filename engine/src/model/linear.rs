@@ -6,7 +6,7 @@ use layouts::model::{Float8Recipe, Split};
 use parking_lot::Mutex;
 use tch::{Kind, Tensor};
 
-use super::{Error, Unit, batch::upload, matmul::Matmul, weights::Weight};
+use super::{Error, Unit, batch::upload, lora, matmul::Matmul, weights::Weight};
 use crate::{
     device::{
         cuda,
@@ -20,6 +20,10 @@ impl Unit<'_> {
     /// Applies several linear layers to one input. Float8 layers cast `x` only once. In 16 bits on
     /// a GPU, the backward matmuls accumulate the gradient of `x`, which saves separate additions.
     pub(super) fn linears(&self, modules: &[&str], x: &Tensor) -> Result<Vec<Tensor>, Error> {
+        let biases = modules.iter().map(|module| self.bias(module, x.kind()));
+        if let Some(outputs) = self.adapted(modules, x, biases)? {
+            return Ok(outputs);
+        }
         let weights: Option<Vec<_>> =
             modules.iter().map(|module| self.weights.find(module, "weight")).collect();
         let Some(weights) = weights.filter(|_| self.extensions.lora.is_none() && fused::suits(x))
@@ -57,6 +61,38 @@ impl Unit<'_> {
         modules.iter().zip(weights).map(product).collect()
     }
 
+    /// [`lora::apply`] for frozen layers in 16 bits on a GPU. `None` for others, and with dropout,
+    /// which gives each adapter another input.
+    fn adapted(
+        &self,
+        modules: &[&str],
+        x: &Tensor,
+        biases: impl IntoIterator<Item = Result<Option<Tensor>, Error>>,
+    ) -> Result<Option<Vec<Tensor>>, Error> {
+        let Some(settings) = &self.extensions.lora else { return Ok(None) };
+        let drops = settings.dropout > 0.0 && self.sequences.random.is_some();
+        if drops || self.extensions.float8.is_some() || !fused::suits(x) {
+            return Ok(None);
+        }
+        let mut layers = Vec::new();
+        for (module, bias) in modules.iter().zip(biases) {
+            let (place, _, weight) = self.weights.get(module, "weight")?;
+            // The rows that LoRA trains for new tokens.
+            if place < self.weights.count() {
+                return Ok(None);
+            }
+            let matrix = |name| self.weights.find(&format!("{module}.{name}"), "weight");
+            let adapter = match matrix("lora_A").zip(matrix("lora_B")) {
+                Some(((_, down), (_, up))) => {
+                    Some([down.f_to_kind(x.kind())?, up.f_to_kind(x.kind())?])
+                }
+                None => None,
+            };
+            layers.push(lora::Layer { weight: weight.detached()?, bias: bias?, adapter });
+        }
+        lora::apply(x, layers, settings.alpha / settings.r as f64).map(Some)
+    }
+
     /// Allocates the tensor in which SwiGLU's kernels record largest magnitudes, and registers it
     /// for the gate, value and output `modules`. `None` unless they use tensorwise float8, and
     /// those kernels run.
@@ -88,6 +124,10 @@ impl Unit<'_> {
         bias: Option<Tensor>,
         casts: float8::Casts,
     ) -> Result<Tensor, Error> {
+        let biases = [Ok(bias.as_ref().map(Tensor::shallow_clone))];
+        if let Some(out) = self.adapted(&[module], x, biases)?.and_then(|mut all| all.pop()) {
+            return Ok(out);
+        }
         let adapter = self.extensions.lora.as_ref().map(|lora| (lora, format!("{module}.lora_A")));
         let out = self.matmul(module, x, bias, casts)?;
         let Some((lora, down)) = adapter.filter(|(_, down)| self.weights.has(down, "weight"))

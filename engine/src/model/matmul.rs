@@ -29,22 +29,16 @@ impl Matmul {
     /// `x · weightᵀ`, in the dtype of `x`. If it `upcasts`, the matmul runs in float32.
     pub(super) fn apply(self, x: &Tensor, weight: &Weight, upcasts: bool) -> Result<Tensor, Error> {
         let (kind, wide) = (x.kind(), if upcasts { Kind::Float } else { x.kind() });
-        let (saved, trained) = match weight {
+        let trained = match weight {
             Weight::Plain(weight) if !upcasts => {
                 return self.multiply(x, &weight.f_to_kind(kind)?, /* transposed */ true);
             }
-            Weight::Plain(weight) => {
-                (Weight::Plain(weight.f_detach()?), Some(weight).filter(|of| of.requires_grad()))
-            }
-            Weight::Nf4(weight) => (Weight::Nf4(weight.clone()), None),
+            Weight::Plain(weight) => Some(weight).filter(|of| of.requires_grad()),
+            Weight::Nf4(_) => None,
         };
+        let saved = weight.detached()?;
         let widen = move |x: &Tensor| x.f_to_kind(kind)?.f_to_kind(wide)?.f_contiguous();
-        let matrix = move || -> Result<Tensor, Error> {
-            Ok(match &saved {
-                Weight::Plain(weight) => widen(weight)?,
-                Weight::Nf4(weight) => widen(&weight.dequantize(kind)?)?,
-            })
-        };
+        let matrix = move || -> Result<Tensor, Error> { Ok(widen(&saved.values(kind)?)?) };
         let input = x.f_detach()?;
         let out = self.multiply(&widen(&input)?, &matrix()?, true)?.f_to_kind(kind)?.f_detach()?;
         let input = trained.is_some().then_some(input); // Only the weight's gradient needs it.

@@ -16,6 +16,7 @@ mod gpt2;
 mod latent;
 mod linear;
 mod llama3;
+mod lora;
 pub(crate) mod loss;
 pub(crate) mod matmul;
 mod moe;

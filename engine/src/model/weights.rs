@@ -36,6 +36,23 @@ pub(crate) enum Weight {
     Nf4(Nf4),
 }
 
+impl Weight {
+    /// The same memory, outside any autograd graph.
+    pub(super) fn detached(&self) -> Result<Self, Error> {
+        Ok(match self {
+            Self::Plain(weight) => Self::Plain(weight.f_detach()?),
+            Self::Nf4(weight) => Self::Nf4(weight.clone()),
+        })
+    }
+
+    pub(super) fn values(&self, kind: Kind) -> Result<Tensor, Error> {
+        match self {
+            Self::Plain(weight) => Ok(weight.f_to_kind(kind)?),
+            Self::Nf4(weight) => weight.dequantize(kind),
+        }
+    }
+}
+
 impl Weights {
     pub(crate) fn unbound(
         unit: usize,
