@@ -26,7 +26,7 @@ const OLDEST_SM: u32 = 75;
 /// The first compute capability with bfloat16 tensor cores.
 pub(super) const BFLOAT16_SM: u32 = 80;
 
-/// How a rank runs its mesh. All ranks get the same values, except for `host` and `spare`.
+/// How a rank runs its mesh. All ranks get the same values, except for `host` and the sizes.
 #[derive(Debug)]
 pub struct RankPlan {
     /// The rank's machine, and its capacity for peer copies.
@@ -34,6 +34,8 @@ pub struct RankPlan {
     /// The trained weights' costs. The cost model may choose [`Estimator::reshards`] and
     /// [`Estimator::recompute`].
     pub run: Estimator,
+    /// See [`Costs::short_length`].
+    pub short_length: u32,
     /// The most micro-batches in a round, and the bytes that it may take for them.
     pub round: (u32, u64),
     /// The bytes of its device that an uneven workload may take.
@@ -175,6 +177,7 @@ impl Config {
                 node: machine.ranks,
                 ..costs.model.run.clone()
             },
+            short_length: if self.sft.enable { costs.short_length(&found) } else { 0 },
             round: (costs.model.max_round, found.round_budget),
             spare: (available - HEADROOM * found.memory.total()) as u64,
             layout: (costs, found),

@@ -36,6 +36,8 @@ pub struct Chain {
     pub(super) compute: Kind,
     /// What each block keeps between its passes.
     pub(crate) keeps: Vec<Keeps>,
+    /// All blocks keep everything of a micro-batch that has at most so many tokens on this rank.
+    pub(crate) short_tokens: usize,
     rotations: Rotations,
     /// For the layers with a RoPE base of their own.
     unscaled: Rotations,
@@ -152,6 +154,7 @@ impl Chain {
             vocab_size: outline.facts.vocab_size,
             compute,
             keeps,
+            short_tokens: 0,
             rotations: Rotations::new(context, compute, device.torch()),
             unscaled: Rotations::new(context, compute, device.torch()),
             model,

@@ -163,7 +163,8 @@ impl Chain {
             pass.kept.push(Kept { unit, what: What::Activations(segment, Cheap::default()) });
             return Ok(());
         }
-        let keeps = self.keeps[unit - 1];
+        let is_short = batch.inputs.numel() <= self.short_tokens;
+        let keeps = if is_short { Keeps::All } else { self.keeps[unit - 1] };
         let what = if keeps == Keeps::Input {
             let forward = || self.block(unit, &input, batch, peers, Notes::default());
             pass.hidden = Some(crate::autograd::no_grad(forward)?);

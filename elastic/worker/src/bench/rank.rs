@@ -72,8 +72,9 @@ pub(super) fn run(arguments: &Arguments) -> Result<()> {
     let node = NodeId::new(format!("n{rank}"))?;
     let host = config.host(node, mesh)?;
     if config.recomputes_automatically() {
-        let recomputes = config.costs(mesh, config.planned_machine())?.price(mesh).recomputes;
-        engine::recompute_activations(&mut engine, recomputes);
+        let costs = config.costs(mesh, config.planned_machine())?;
+        let layout = costs.price(mesh);
+        engine::recompute_activations(&mut engine, layout.recomputes, costs.short_length(&layout));
     }
     if resilient {
         let deadline = Instant::now() + LIMIT;

@@ -20,6 +20,9 @@ use crate::{
     recompute::Recompute,
 };
 
+/// [`Costs::short_length`] is one of so many steps up to the sequence length.
+const SHORT_STEPS: u64 = 256;
+
 /// What a layout costs, and what it survives.
 #[derive(Debug)]
 pub struct Evaluation {
@@ -170,12 +173,46 @@ impl Costs {
         needs <= self.machine.usable(self.machine.gpu_bytes, host)
     }
 
-    /// Keeps the activations instead of recomputing them, if that is allowed and fits. Then keeps
-    /// the weights gathered instead of resharding, if that is allowed, fits and sends less.
-    fn best_schedule<'a>(&self, mesh: Mesh, sites: &'a Sites) -> Schedule<'a> {
+    /// Where `auto` recomputes activations, the mean length of sequences up to which a micro-batch
+    /// has room to keep them all the same. Fine-tunes skip their padding, so few are full.
+    ///
+    /// It is 0 if a rank holds several micro-batches at once, or has run out of memory before.
+    #[must_use]
+    pub fn short_length(&self, layout: &Evaluation) -> u32 {
+        let Evaluation { mesh, round, reshards, recomputes, gradient, .. } = *layout;
+        let has_one_at_a_time = mesh.stages == 1 && (round <= 1 || mesh.cuts() == 1);
+        let may_keep = self.model.auto_recompute && has_one_at_a_time && self.machine.cap.is_none();
+        if !recomputes || !may_keep {
+            return 0;
+        }
+        let fits = |length: &u32| {
+            let mut model = self.model_on(mesh).with_seq_len(*length);
+            for run in model.runs_mut() {
+                run.recompute = Recompute::Never;
+                run.reshards = reshards;
+            }
+            // Uneven shares take their further partial sums from the memory that seems spare.
+            let uneven = if mesh.degree() > 1 { 2.0 * gradient } else { 0.0 };
+            self.has_room(mesh, &model.memory(mesh, 1), uneven)
+        };
+        let lengths =
+            Vec::from_iter((1..SHORT_STEPS).map(|step| {
+                (u64::from(self.model.run.seq_len) * step / SHORT_STEPS).max(1) as u32
+            }));
+        lengths[..lengths.partition_point(fits)].last().copied().unwrap_or(0)
+    }
+
+    fn model_on(&self, mesh: Mesh) -> Model {
         let mut model = self.model.clone();
         let batch = (self.micro_batches_on(mesh), self.machine.ranks);
         model.runs_mut().for_each(|run| (run.micro_batches, run.node) = batch);
+        model
+    }
+
+    /// Keeps the activations instead of recomputing them, if that is allowed and fits. Then keeps
+    /// the weights gathered instead of resharding, if that is allowed, fits and sends less.
+    fn best_schedule<'a>(&self, mesh: Mesh, sites: &'a Sites) -> Schedule<'a> {
+        let mut model = self.model_on(mesh);
         if model.auto_recompute {
             model.runs_mut().for_each(|run| run.recompute = Recompute::Never);
             if !self.has_room(mesh, &model.memory(mesh, 1), 0.0) {

@@ -116,6 +116,13 @@ impl Model {
         Some(run.kernel_time(mesh, self.kernels.as_ref()?, rates).total() / f64::from(SAMPLE_TURNS))
     }
 
+    /// The same job with shorter sequences.
+    #[must_use]
+    pub fn with_seq_len(mut self, seq_len: u32) -> Self {
+        self.runs_mut().for_each(|run| run.seq_len = seq_len);
+        self
+    }
+
     /// A rank's bytes of weights and optimizer state.
     #[must_use]
     pub fn state(&self, mesh: Mesh) -> f64 {

@@ -250,3 +250,20 @@ fn retreats_end_at_the_smallest_layout_and_keep_no_node_out() {
     });
     assert_eq!(ranks, [8, 16]);
 }
+
+#[test]
+fn short_sequences_keep_their_activations_until_a_rank_runs_out_of_memory() {
+    let model =
+        Model { auto_recompute: true, ..on_gpus("llama3", "debugmodel") }.with_seq_len(1 << 22);
+    let costs = |model: &Model, cap| {
+        let machine = Machine { cap, ..Machine::new(1, Some(80 << 30), 250 << 30) };
+        Costs::new(model.clone(), machine, Parallel::default(), Some(1))
+    };
+    let short_length = |costs: Costs| costs.short_length(&costs.price(mesh(1, 1)));
+    let length = short_length(costs(&model, None));
+    let recomputes =
+        |length| costs(&model.clone().with_seq_len(length), None).price(mesh(1, 1)).recomputes;
+    assert!(length > 0 && !recomputes(length) && recomputes(length + (1 << 14)), "{length}");
+    assert_eq!(short_length(costs(&model, Some(79 << 30))), 0);
+    assert_eq!(short_length(costs(&Model { auto_recompute: false, ..model }, None)), 0);
+}

@@ -109,11 +109,16 @@ pub fn keep_weights_gathered(engine: &mut Engine, keeps: bool) {
     engine.parallel.iter_mut().for_each(|parallel| parallel.keeps_weights = keeps);
 }
 
-/// Makes all blocks recompute their activations, or none. The bits are the same. All ranks must
+/// Makes all blocks recompute their activations, or none. A micro-batch still keeps them if its
+/// sequences have a mean length of at most `short_length`. The bits are the same. All ranks must
 /// agree.
-pub fn recompute_activations(engine: &mut Engine, recomputes: bool) {
+pub fn recompute_activations(engine: &mut Engine, recomputes: bool, short_length: u32) {
     use layouts::recompute::Keeps;
-    engine.state.compute.model.keeps.fill(if recomputes { Keeps::Input } else { Keeps::All });
+    let model = &mut engine.state.compute.model;
+    model.keeps.fill(if recomputes { Keeps::Input } else { Keeps::All });
+    // Context and expert parallelism give each rank a part of the tokens.
+    let parts = engine.config.parallelism.mesh.context.max(1) as usize * engine.layout.batches();
+    model.short_tokens = short_length as usize * engine.config.training.local_batch_size / parts;
 }
 
 /// Makes DDP, ZeRO-1 and HSDP skip the sum within each node, which needs a further buffer. The bits

@@ -218,3 +218,32 @@ fn the_operators_that_replace_the_fused_kernels_need_hardly_more_memory() {
     let (fused, unfused) = (peak(""), peak("elastic.fused_kernels=false"));
     assert!(unfused < 1.1 * fused, "{unfused} bytes against {fused}");
 }
+
+#[test]
+fn short_micro_batches_keep_their_activations_where_full_ones_would_not_fit() {
+    let data = tempfile::tempdir().expect("a folder");
+    let chat = format!("{}\n", serde_json::json!({"input_ids": [1, 1], "labels": [-100, 1]}));
+    let tokenizer =
+        r#"{"model": {"type": "WordLevel", "unk_token": "w", "vocab": {"</s>": 0, "w": 1}}}"#;
+    for (name, text) in [
+        ("chats.jsonl", &*chat.repeat(16)),
+        ("tokenizer.json", tokenizer),
+        ("tokenizer_config.json", r#"{"eos_token": "</s>"}"#),
+    ] {
+        std::fs::write(data.path().join(name), text).expect("a file");
+    }
+    let forward_passes = |mode: &str| {
+        let keys = format!(
+            "sft.enable=true sft.packing=false sft.val_split_fraction=0 sft.fit_seq_len=false \
+             model.n_layers=8 model.vocab_size=32 activation_checkpoint.mode={mode} \
+             model.hf_assets_path={0} training.dataset_path={0}/chats.jsonl",
+            data.path().display()
+        );
+        // All activations of a full sequence take 4 GB.
+        let mut job = long_job(1, 1 << 15, &keys).with("NULL_CUDA_MEMORY", 3_u64 << 30);
+        job.setup.steps = 1;
+        let log = job.run().unwrap_or_else(|output| panic!("{output}")).remove(0);
+        log.lines().filter(|line| line.ends_with(" swiglu_bf16")).count()
+    };
+    assert_eq!(forward_passes("full") - forward_passes("auto"), 8);
+}
