@@ -52,6 +52,7 @@ def build(linker: Path | None = None) -> Path:
     """Returns the folder of cargo's outputs. `linker` is a `cc` to link them with again."""
     if folder := os.environ.get("ELASTIC_PREBUILT"):
         return Path(folder).absolute()
+    subprocess.run(["bash", "scripts/setup.sh", "cudnn"], check=True)
     commit = subprocess.check_output(["sh", "scripts/commit.sh"], text=True)
     os.environ["ELASTIC_COMMIT"] = commit.strip()
     profile = "--profile=" + os.environ.get("ELASTIC_CARGO_PROFILE", "release")

@@ -148,6 +148,13 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings)> {
     let falls_back =
         catch_out_of_memory(|| wide_attention_falls_back(device, dtype(&config), &shape));
     arithmetic[1] ^= u8::from(falls_back?);
+    // And each version of cuDNN, on sequences that are too long for the canary.
+    if config.elastic.reduction == config::schema::Reduction::Ordered {
+        let seq_len = config.training.seq_len as usize;
+        let cudnn = || engine::cudnn_attention(device, dtype(&config), &shape, seq_len);
+        let version = catch_out_of_memory(cudnn)?.unwrap_or(0).to_le_bytes();
+        arithmetic[2..].iter_mut().zip(version).for_each(|(byte, other)| *byte ^= other);
+    }
     let settings = config.worker_settings(Digests { dataset: corpus.digest(), arithmetic })?;
     let folder = start.dump_folder.join("nodes").join(start.node.as_str()).join("ledger");
     let ledger = folder.join(format!("{}.jsonl", std::process::id()));
@@ -422,7 +429,7 @@ impl Trainer for EngineTrainer {
         let (ranks, caps): (Vec<_>, Vec<_>) = all.into_iter().unzip();
         let step = (self.mesh, self.engine()?.config().micro_batches());
         let ranks = (&ranks[..], caps.into_iter().flatten().min());
-        let RankPlan { host, mut run, round, spare, layout } =
+        let RankPlan { host, mut run, short_length, round, spare, layout } =
             self.config.rank_plan(step, ranks, self.rank).map_err(fatal)?;
         self.layout = Some(layout);
         let nccl_deadline = Instant::now() + self.config.init_timeout();
@@ -430,14 +437,16 @@ impl Trainer for EngineTrainer {
         self.call(|engine| {
             engine.locate(mesh, &host, deadline)?;
             // Keys such as `training.enable_cpu_offload` are each node's own.
-            let own = (run.reshards, run.recompute != Recompute::Never, spare);
+            let limit = (run.recompute != Recompute::Never).then_some(short_length);
+            let own = (run.reshards, limit, spare);
             let all = all_gather(mesh, &own, deadline)?;
             run.reshards = all.iter().any(|(reshards, ..)| *reshards);
             keep_weights_gathered(engine, !run.reshards);
             if is_auto {
-                let recomputes = all.iter().any(|(_, recomputes, _)| *recomputes);
+                let limit = all.iter().filter_map(|(_, limit, _)| *limit).min();
+                let recomputes = limit.is_some();
                 run.recompute = if recomputes { Recompute::Every(1) } else { Recompute::Never };
-                recompute_activations(engine, recomputes);
+                recompute_activations(engine, recomputes, limit.unwrap_or(0));
             }
             if all.iter().any(|(.., spare)| *spare == 0) {
                 all_reduce_in_one_hop(engine, mesh, nccl_deadline)?;
@@ -478,7 +487,14 @@ impl Trainer for EngineTrainer {
         let Cause::OutOfMemory { is_on_device } = self.cause.take() else { return None };
         let layout = if is_on_device { self.layout.as_ref() } else { None };
         let unchanged = Retreat { cap: self.cap, from: None };
-        let retreat = layout.map_or(unchanged, |(costs, failed)| costs.retreat(failed));
+        let mut retreat = layout.map_or(unchanged, |(costs, failed)| costs.retreat(failed));
+        // Under the new cap, short micro-batches recompute their activations too.
+        if let Some((costs, failed)) = layout
+            && self.config.sft.enable
+            && costs.short_length(failed) > 0
+        {
+            retreat.from = Some(failed.tradeoffs());
+        }
         self.cap = retreat.cap;
         Some(retreat)
     }
