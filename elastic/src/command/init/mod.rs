@@ -14,6 +14,7 @@ use std::{
 use anyhow::{Context, anyhow};
 use clap::{ArgGroup, Args};
 use common::{error::describe, exit::Exit};
+use config::Config;
 use serde_json::json;
 
 use super::{ExitError, print};
@@ -42,9 +43,11 @@ const TRAINER_SCRIPT: &str = include_str!("../../../python/package/_elastic/scri
 // clap would take a doc comment here for the description of the command.
 #[derive(Default, Args)]
 #[command(group(ArgGroup::new("starter").args(["finetune", "trainer"])))]
+#[command(group(ArgGroup::new("sized").args(["finetune", "spot"])))]
 #[command(group(ArgGroup::new("with_data").args(["finetune", "trainer", "spot"])))]
 pub(super) struct StarterArgs {
-    /// Write a LoRA fine-tuning job for this hub model or folder.
+    /// Write a LoRA fine-tuning job for this hub model or folder. Its batch suits --data and this
+    /// machine's GPUs, or those of --instance-type or --gpu, --nodes and --nproc-per-node.
     #[arg(long, value_name = "MODEL", num_args = 0..=1, default_missing_value = FINETUNE_MODEL)]
     finetune: Option<String>,
     /// Write a script that trains any model of transformers with elastic.hf.
@@ -91,12 +94,16 @@ impl StarterArgs {
     }
 }
 
-/// The starter job for this model. Without `data`, it names the file of examples.
-pub(super) fn finetune_file(model: &str, data: Option<&str>) -> String {
-    let mut file = include_str!("finetune.toml").to_owned();
-    if data.is_some_and(has_short_records) {
-        file = file.replace("local_batch_size = 1", "local_batch_size = 2");
-    }
+/// The starter job for this model. Without `data`, it names the file of examples. It has the batch
+/// of the `sized` job, or else one that suits up to eight GPUs of any kind.
+pub(super) fn finetune_file(model: &str, data: Option<&str>, sized: Option<&Config>) -> String {
+    let (local, global) = match sized {
+        Some(job) => (job.training.local_batch_size, job.training.global_batch_size),
+        None => (1 + u32::from(data.is_some_and(has_short_records)), 16),
+    };
+    let file = include_str!("finetune.toml")
+        .replace("local_batch_size = 1", &format!("local_batch_size = {local}"))
+        .replace("global_batch_size = 16", &format!("global_batch_size = {global}"));
     filled(&file, [FINETUNE_MODEL, model], data, literal)
 }
 
@@ -159,9 +166,18 @@ pub(super) fn run(folder: &Path, mut args: StarterArgs) -> Result<Exit, ExitErro
         );
     }
     args.warnings().iter().for_each(|warning| eprintln!("elastic: warning: {warning}"));
+    // `write` refuses an existing job file, and must not wait for the hub.
+    let is_new = !folder.join("finetune.toml").exists();
+    let is_foreign =
+        |model: &String| is_new && model != FINETUNE_MODEL && needs_transformers(model);
+    let is_foreign = args.finetune.as_ref().is_some_and(is_foreign);
+    let sized = match args.finetune.as_deref().zip(data.as_deref()) {
+        Some((model, data)) if is_new && !is_foreign => args.fleet.sized_starter(model, data)?,
+        _ => None,
+    };
     let (mut files, commands) = match (&args.finetune, &args.trainer) {
         (Some(model), _) => (
-            vec![("finetune.toml", finetune_file(model, data.as_deref()))],
+            vec![("finetune.toml", finetune_file(model, data.as_deref(), sized.as_ref()))],
             "train on this machine's GPUs, or on its CPU if it has none:\n  \
              elastic run finetune.toml\n\
              to estimate its time and cost on spot GPUs, with a machine's price for an hour:\n  \
@@ -190,12 +206,8 @@ pub(super) fn run(folder: &Path, mut args: StarterArgs) -> Result<Exit, ExitErro
     if args.data.is_none() && (args.finetune.is_some() || args.trainer.is_some()) {
         files.push((EXAMPLES, examples()));
     }
-    // `write` refuses an existing job file, and must not wait for the hub.
-    let is_new = !folder.join("finetune.toml").exists();
-    let is_foreign =
-        |model: &String| is_new && model != FINETUNE_MODEL && needs_transformers(model);
     let mut install = String::new();
-    if args.trainer.is_some() || args.finetune.as_ref().is_some_and(is_foreign) {
+    if args.trainer.is_some() || is_foreign {
         let mut packages = "transformers accelerate peft".to_owned();
         if folder.join(REQUIREMENTS).symlink_metadata().is_err() {
             files.push((REQUIREMENTS, PACKAGES.into()));
@@ -205,6 +217,13 @@ pub(super) fn run(folder: &Path, mut args: StarterArgs) -> Result<Exit, ExitErro
             format!("add these to elastic's Python package:\n  pip install {packages}\nthen ");
     }
     let names = write(folder, &files)?;
+    if let Some(job) = sized {
+        let (batch, size) = (job.training.global_batch_size, job.training.local_batch_size);
+        let gpus = common::print::counted(job.micro_batches().unwrap_or(1) as usize, "GPU");
+        print(&format!(
+            "a step has {batch} examples in micro-batches of {size}, so the job can use up to {gpus}\n"
+        ));
+    }
     print(&format!("wrote {names} to {}; in that folder, {install}{commands}\n", folder.display()));
     Ok(Exit::Finished)
 }

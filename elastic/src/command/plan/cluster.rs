@@ -152,17 +152,35 @@ impl ClusterArgs {
         if prints_notes && costs.model.turn.is_none() && self.gbit.is_some() {
             eprintln!("elastic: note: --gbit gives a step time only for a built-in model on GPUs");
         }
+        let reason = chosen.map(|mesh| costs.explain(mesh, most, &conditions, has_step_time));
+        let costs = for_fullest_micro_batch(costs, mesh, lengths.as_ref());
         Ok(Planned {
             omitted_bytes: config.omitted_bytes(),
             layout: costs.price(mesh),
             gpu: config.uses_gpus().then(|| gpu.or_else(planned_gpu).unwrap_or(GPUS[0])),
             speeds,
             assumes_link: known_gbit.is_none(),
-            reason: chosen.map(|mesh| costs.explain(mesh, most, &conditions, has_step_time)),
+            reason,
             costs,
             lengths,
         })
     }
+}
+
+/// A job reserves memory for micro-batches that are full of its longest example. Those of several
+/// examples hardly ever are, so they take less, and may keep their activations.
+fn for_fullest_micro_batch(costs: Costs, mesh: Mesh, lengths: Option<&Lengths>) -> Costs {
+    let Some(length) = lengths.map(Lengths::fullest) else { return costs };
+    // With shards or stages, the reserved memory also decides what ranks send.
+    if costs.model.run.local_batch == 1 || mesh.cuts() > 1 || mesh.stages > 1 {
+        return costs;
+    }
+    let layout = costs.price(mesh);
+    if layout.recomputes && costs.short_length(&layout) < length {
+        return costs;
+    }
+    let model = costs.model.with_seq_len(length);
+    Costs::new(model, costs.machine, costs.parallel, costs.micro_batches)
 }
 
 impl Planned {

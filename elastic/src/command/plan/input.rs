@@ -19,6 +19,10 @@ use crate::{
 /// More than any cluster, and few enough to draw.
 const MAX_RANKS: u32 = 1 << 20;
 
+/// With any of these, the starter's batch is the user's.
+const BATCH_KEYS: [&str; 3] =
+    ["training.local_batch_size", "training.global_batch_size", "sft.packing"];
+
 pub(in crate::command) struct Input {
     /// With the size that the job's keys or the machine type give.
     pub(super) args: PlanArgs,
@@ -81,7 +85,14 @@ impl Input {
         if max_nodes < largest {
             eprintln!("elastic: note: nodes beyond elastic.max_nodes = {max_nodes} are idle");
         }
-        Ok(Self { args, config, data, data_path, size_origin })
+        let keys = Keys(&args.overrides);
+        let has_batch = BATCH_KEYS.iter().any(|key| keys.get(key).is_some());
+        let sizes_batch = model(&args).is_some() && !has_batch;
+        let mut input = Self { args, config, data, data_path, size_origin };
+        if sizes_batch {
+            super::batch::fit(&mut input, options);
+        }
+        Ok(input)
     }
 }
 
@@ -106,10 +117,9 @@ pub(super) fn data_path(keys: Keys) -> Option<String> {
 
 /// The job file that `elastic init --finetune` would write.
 fn starter(model: &str, keys: Keys) -> Result<NamedTempFile> {
-    eprintln!("elastic: note: planning the job of `elastic init --finetune` for this model");
     let data = data_path(keys);
     let mut file = NamedTempFile::with_suffix("-finetune.toml")?;
-    let mut text = init::finetune_file(model, data.as_deref());
+    let mut text = init::finetune_file(model, data.as_deref(), None);
     if data.is_none() {
         text = text.replace("\ndataset_path", "\n# dataset_path");
     }

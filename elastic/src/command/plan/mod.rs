@@ -1,5 +1,6 @@
 //! `elastic plan`: whether a job fits, how long it takes and what it costs, before anything runs.
 
+mod batch;
 mod cluster;
 mod cost;
 mod input;
@@ -102,7 +103,33 @@ pub(super) fn fleet(
     (cluster, prices): (ClusterArgs, PriceArgs),
 ) -> Result<(Input, Sizes)> {
     sizes::parse(&format!("{nodes}:{max}")).map_err(|error| anyhow!("the fleet's size {error}"))?;
-    let args = PlanArgs {
+    let args = arguments((file, overrides), nodes, workers);
+    let omitted = [false, workers.is_none()];
+    let options = Options { cluster, prices, max_nodes: Some(max), omitted, ..Options::default() };
+    let input = Input::load(args, &options)?;
+    let sizes = sizes::plan(&input, max, &options)?;
+    Ok((input, sizes))
+}
+
+/// The starter's job for a model and its data, with a batch for these nodes. Without a GPU in
+/// `cluster`, they are like this machine.
+pub(super) fn starter(
+    [model, data]: [&str; 2],
+    [nodes, max]: [u32; 2],
+    workers: Option<u32>,
+    cluster: ClusterArgs,
+) -> Result<config::Config> {
+    let (data, max_nodes, omitted) = (Some(data.into()), Some(max), [false, workers.is_none()]);
+    let options = Options { cluster, data, max_nodes, omitted, ..Options::default() };
+    let input = Input::load(arguments((model, Vec::new()), nodes, workers), &options)?;
+    if input.data.lengths.is_none() {
+        bail!("the data was not read");
+    }
+    Ok(input.config)
+}
+
+fn arguments((file, overrides): (&str, Vec<String>), nodes: u32, workers: Option<u32>) -> PlanArgs {
+    PlanArgs {
         config: Some(file.into()),
         nodes,
         gpus_per_node: workers.unwrap_or(1),
@@ -112,17 +139,15 @@ pub(super) fn fleet(
         recovery_seconds: None,
         save_seconds: 0.0,
         svg: false,
-    };
-    let omitted = [false, workers.is_none()];
-    let options = Options { cluster, prices, max_nodes: Some(max), omitted, ..Options::default() };
-    let input = Input::load(args, &options)?;
-    let sizes = sizes::plan(&input, max, &options)?;
-    Ok((input, sizes))
+    }
 }
 
 fn text(Plan { args, options }: Plan) -> Result<String> {
     options.check(&args)?;
     options.cluster.check()?.inspect(|warning| eprintln!("elastic: warning: {warning}"));
+    if input::model(&args).is_some() {
+        eprintln!("elastic: note: planning the job of `elastic init --finetune` for this model");
+    }
     let input = Input::load(args, &options)?;
     let warnings = input.data.refusals.iter().chain(&input.data.warnings);
     warnings.for_each(|warning| eprintln!("elastic: warning: {warning}"));

@@ -30,7 +30,14 @@ pub(super) fn text(
         let others = keys.filter(|key| key != "training.dataset_path").join(" ");
         let others =
             if others.is_empty() { others } else { format!(", in which you then set {others}") };
-        let command = format!("elastic init --finetune {} --data {data}", quoted(model));
+        let mut command = format!("elastic init --finetune {} --data {data}", quoted(model));
+        command += &format!(" --instance-type {machine} --nodes {min}:{max}");
+        if let Some(gpu) = cluster.gpu {
+            command += &format!(" --gpu {}", quoted(gpu.name));
+        }
+        if !options.omitted[1] {
+            command += &format!(" --gpus-per-node {}", args.gpus_per_node);
+        }
         return format!("\nto write the job's file{others}:\n  {command}\n");
     }
     // Only AWS's types have a dot.

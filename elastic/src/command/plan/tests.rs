@@ -213,6 +213,38 @@ fn timed_chats(folder: &std::path::Path) -> String {
     )
 }
 
+#[test]
+fn the_starters_batch_suits_its_examples_and_its_gpus() {
+    let folder = tempfile::tempdir().unwrap();
+    timed_chats(folder.path());
+    let llama_8b = serde_json::json!({
+        "model_type": "llama", "vocab_size": 128_256, "hidden_size": 4096,
+        "intermediate_size": 14336, "num_hidden_layers": 32, "num_attention_heads": 32,
+        "num_key_value_heads": 8, "max_position_embeddings": 8192,
+    });
+    std::fs::write(folder.path().join("config.json"), llama_8b.to_string()).unwrap();
+    let chats = std::fs::read_to_string(folder.path().join("chats.jsonl")).unwrap();
+    let longest = format!("{}\n", chats.lines().max_by_key(|line| line.len()).unwrap());
+    let batch = |data: String, gpu: &str, nodes: u32| {
+        let path = folder.path().join("data.jsonl");
+        std::fs::write(&path, data).unwrap();
+        let gpu = layouts::cost::GpuModel::named(gpu).ok();
+        let paths = [folder.path(), &path].map(|path| path.to_str().unwrap());
+        let cluster = ClusterArgs { gpu, ..ClusterArgs::default() };
+        let job = starter(paths, [1, nodes], Some(1), cluster).unwrap().training;
+        (job.global_batch_size, job.local_batch_size)
+    };
+    assert_eq!(batch(chats.repeat(44), "H200", 1), (16, 16));
+    assert_eq!(batch(longest.repeat(700), "H200", 1), (16, 2));
+    // A full micro-batch must fit.
+    assert_eq!(batch(chats.repeat(44), "L4", 1), (16, 2));
+    // Each GPU gets a micro-batch, and the step grows only if enough steps remain.
+    assert_eq!(batch(chats.repeat(44), "H200", 8), (16, 2));
+    assert_eq!(batch(chats.repeat(440), "H200", 8), (64, 8));
+    // Two micro-batches are held out.
+    assert_eq!(batch(chats.repeat(6), "H200", 1), (16, 2));
+}
+
 /// The seconds and GB are those of docs/reference/benchmarks.md.
 #[test]
 fn an_h200_is_planned_as_it_was_measured() {

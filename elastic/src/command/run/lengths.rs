@@ -25,12 +25,13 @@ const STEPS: usize = 64;
 /// Sums over the sampled sequences.
 #[derive(Clone, Debug, Default)]
 pub(in crate::command) struct Lengths {
-    sequences: usize,
     /// The tokens of the examples, and those of them that are in the loss.
     tokens: usize,
     targets: usize,
     /// The sum of the squares of the examples' lengths.
     squares: f64,
+    /// The tokens of each sequence, without its padding.
+    used: Vec<usize>,
     /// The tokens that the engine computes for each micro-batch, in random order.
     micro_batches: Vec<usize>,
     /// The sequences of a micro-batch.
@@ -48,7 +49,10 @@ impl Lengths {
             return None;
         }
         let corpus = dataset::open(config).ok()?;
-        let (seq_len, count) = (u64::from(config.training.seq_len.max(1)), sample_size(config));
+        let seq_len = u64::from(config.training.seq_len.max(1));
+        // A long example that is drawn twice would make micro-batches that the job never has.
+        let all = corpus.train.samples_in_one_pass(seq_len).max(1);
+        let count = sample_size(config).min(all);
         // Shuffle, with seed 0 and epoch 0, because preparation has sorted the sequences by length.
         let order = Permutation::new(0, 0, count);
         let places = (0..count).map(|index| spread(&corpus.train, seq_len, order.at(index), count));
@@ -79,23 +83,30 @@ impl Lengths {
             return None;
         }
         let seq_len = u64::from(config.training.seq_len.max(1));
-        let batch = config.micro_batch_size().max(1) as usize;
-        let compaction = config.compaction();
-        let mut lengths = Self { batch, skips_unlabelled: compaction.is_some(), ..Self::default() };
-        let mut used = Vec::new();
+        let mut lengths = Self::default();
         for place in places {
             let (dataset, index) = place?;
             let (file, first) = (&mixture.files()[dataset], index * seq_len);
             let mut tokens = Vec::new();
             file.decode(first, &file.read_bytes(first, seq_len as usize).ok()?, &mut tokens)
                 .ok()?;
-            used.push(lengths.add(&tokens));
+            lengths.add(&tokens);
         }
-        for used in used.chunks(batch) {
-            let [rows, length] = compaction.map_or([batch, seq_len as usize], |it| it.shape(used));
-            lengths.micro_batches.push(rows * length);
-        }
+        lengths.regroup(config);
         (lengths.targets > 0).then_some(lengths)
+    }
+
+    /// Forms the micro-batches of `config` from the sampled sequences.
+    pub(in crate::command) fn regroup(&mut self, config: &Config) {
+        let (batch, compaction) = (config.micro_batch_size().max(1) as usize, config.compaction());
+        let full = [batch, config.training.seq_len.max(1) as usize];
+        // A sample that ends within a micro-batch starts over.
+        let count = self.used.len().next_multiple_of(batch);
+        let used = Vec::from_iter(self.used.iter().copied().cycle().take(count));
+        let tokens = |used| compaction.map_or(full, |it| it.shape(used)).into_iter().product();
+        self.micro_batches = used.chunks(batch).map(tokens).collect();
+        self.batch = batch;
+        self.skips_unlabelled = compaction.is_some();
     }
 
     pub(super) fn with_sampling(self, sampling: Option<NonZeroU64>) -> Self {
@@ -109,20 +120,31 @@ impl Lengths {
         for example in used.chunk_by(|_, next| !has(next, STARTS)) {
             self.squares += (example.len() as f64).powi(2);
         }
-        self.sequences += 1;
+        self.used.push(used.len());
         self.tokens += used.len();
         self.targets += used.iter().filter(|token| !has(token, MASKED)).count();
         used.len()
     }
 
+    /// The size of the sample.
+    pub(in crate::command) fn sequences(&self) -> usize {
+        self.used.len()
+    }
+
     /// The mean tokens of a sequence, without padding.
     pub(in crate::command) fn useful(&self) -> f64 {
-        self.tokens as f64 / self.sequences as f64
+        self.tokens as f64 / self.used.len() as f64
     }
 
     /// The mean tokens of a sequence, including the padding that the engine computes.
     pub(in crate::command) fn computed(&self) -> f64 {
-        self.micro_batches.iter().sum::<usize>() as f64 / self.sequences as f64
+        self.micro_batches.iter().sum::<usize>() as f64
+            / (self.micro_batches.len() * self.batch) as f64
+    }
+
+    /// The mean length of the sequences in the sample's fullest micro-batch.
+    pub(in crate::command) fn fullest(&self) -> u32 {
+        self.micro_batches.iter().max().map_or(0, |tokens| tokens.div_ceil(self.batch) as u32)
     }
 
     /// The slowest rank's average sequence, if each of the `ranks` runs `turns` micro-batches.

@@ -11,7 +11,7 @@ mod render;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use clap::{Args, ValueEnum, value_parser};
+use clap::{ArgGroup, Args, ValueEnum, value_parser};
 use common::{exit::Exit, print::quoted};
 use config::schema::{ComputePrecision, Device};
 use layouts::cost::GpuModel;
@@ -29,6 +29,25 @@ use crate::{
 /// The default time limit without a step. It covers the boot, download and conversion of 70B.
 const STALL_MINUTES: u32 = 120;
 
+/// The flags that also size the batch of `--finetune`, the others, and those that a fleet needs.
+const MACHINES: [&str; 4] = ["instance_type", "nodes", "nproc_per_node", "gpu"];
+const RENTED: [&str; 13] = [
+    "spot",
+    "job",
+    "zone",
+    "gbit",
+    "price",
+    "on_demand_price",
+    "wheel",
+    "include",
+    "without",
+    "secret",
+    "max_node_hours",
+    "max_stall_minutes",
+    "email",
+];
+const REQUIRED: [&str; 5] = ["spot", "job", "zone", "instance_type", "wheel"];
+
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Launcher {
     Aws,
@@ -38,7 +57,9 @@ pub(super) enum Launcher {
 // clap would take a doc comment here for the description of the command.
 #[derive(Default, Args)]
 #[command(next_help_heading = "Spot fleet")]
-#[group(requires_all = ["spot", "job", "zone", "instance_type", "wheel"])]
+#[group(skip)]
+#[command(group(ArgGroup::new("machines").multiple(true).args(MACHINES).requires("sized")))]
+#[command(group(ArgGroup::new("rented").multiple(true).args(RENTED).requires_all(REQUIRED)))]
 pub(in crate::command) struct SpotArgs {
     /// Write the files that run --job on spot machines, instead of a starter.
     #[arg(long, value_name = "LAUNCHER", conflicts_with = "starter")]
@@ -59,7 +80,7 @@ pub(in crate::command) struct SpotArgs {
     #[arg(long, value_name = "K", value_parser = value_parser!(u32).range(1..=1024))]
     #[arg(aliases = ["nproc_per_node", "gpus-per-node"])]
     nproc_per_node: Option<u32>,
-    /// The GPU of a machine type that elastic does not know, as in `elastic plan`.
+    /// The GPU, without a machine type that elastic knows, as in `elastic plan`.
     #[arg(long, value_name = "NAME", value_parser = GpuModel::named)]
     gpu: Option<GpuModel>,
     /// A node's baseline bandwidth in Gbit/s, for the plan. By default 25 for an unknown type.
@@ -124,6 +145,28 @@ impl SpotArgs {
 
     fn known_gpu(&self) -> Option<GpuModel> {
         self.machine().map(|machine| machine.gpu).or(self.gpu)
+    }
+
+    /// The starter's job with a batch for the GPUs that the flags name, or else for this machine's.
+    /// `None` if there are none.
+    pub(super) fn sized_starter(&self, model: &str, data: &str) -> Result<Option<config::Config>> {
+        let (cluster, _) = self.hardware();
+        cluster.check()?;
+        if self.known_gpu().or_else(config::planned_gpu).is_none() {
+            let has_size = self.nodes.is_some() || self.nproc_per_node.is_some();
+            ensure!(!has_size, "this machine has no GPU: name one with --gpu or --instance-type");
+            return Ok(None);
+        }
+        let nodes = self.nodes.unwrap_or((1, 1)).into();
+        let sized = plan::starter([model, data], nodes, self.nproc_per_node, cluster);
+        let warn = |error| {
+            let why = common::error::describe(error);
+            eprintln!(
+                "elastic: warning: the batch is not sized for the GPUs ({why}): if the examples are \
+                 short, raise training.local_batch_size"
+            );
+        };
+        Ok(sized.map_err(warn).ok())
     }
 
     fn hardware(&self) -> (ClusterArgs, PriceArgs) {

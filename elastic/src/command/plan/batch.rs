@@ -1,0 +1,78 @@
+//! Sizes the starter's batch for the lengths of its examples and for its GPUs.
+//!
+//! The sizes go into the job file. `elastic run` never changes them, so the results do not depend on
+//! the nodes that are present.
+
+use config::Config;
+
+use super::{Input, Options, summary};
+use crate::command::{preflight, run::lengths::Lengths};
+
+/// The sizes of a micro-batch that are tried.
+const SIZES: [u32; 5] = [1, 2, 4, 8, 16];
+/// A larger micro-batch takes more memory and leaves fewer GPUs a share, so it must gain this much.
+const MIN_GAIN: f64 = 1.03;
+/// A step grows to keep its GPUs busy, but not beyond so many examples, or to fewer steps than this.
+const MAX_BATCH: u32 = 128;
+const MIN_STEPS: u64 = 300;
+
+/// Gives the job the fastest batch that fits `args.nodes` nodes, and has a micro-batch for each GPU
+/// of the most nodes. Does nothing without GPUs or the examples' lengths.
+pub(super) fn fit(input: &mut Input, options: &Options) {
+    let (Some(lengths), Some(steps)) = (&input.data.lengths, summary::steps(&input.config)) else {
+        return;
+    };
+    let nodes = [input.args.nodes, options.max_nodes.unwrap_or(input.args.nodes)];
+    let gpus = nodes[1] * input.args.gpus_per_node;
+    let usual = u32::try_from(input.config.training.global_batch_size).unwrap_or(1);
+    let examples = steps * u64::from(usual);
+    let mut best: Option<(f64, Config)> = None;
+    for size in SIZES {
+        let batch = usual.next_multiple_of(size * gpus);
+        let may_grow = batch <= MAX_BATCH && examples / u64::from(batch) >= MIN_STEPS;
+        // Validation reads only whole micro-batches.
+        let held_out = input.data.held_out.as_ref().map_or(0, Lengths::sequences);
+        let has_data = 2 * size as usize <= held_out && (batch < 2 * usual || may_grow);
+        if size > 1 && !has_data {
+            break;
+        }
+        let mut config = input.config.clone();
+        config.training.local_batch_size = size;
+        config.training.global_batch_size = batch.into();
+        if config.training.epochs.is_some() {
+            config.training.steps = examples.div_ceil(batch.into());
+        }
+        let [Some(_), Some(speed)] = nodes.map(|it| speed(input, options, &config, lengths, it))
+        else {
+            break;
+        };
+        if best.as_ref().is_none_or(|(best, _)| speed >= MIN_GAIN * best) {
+            best = Some((speed, config));
+        }
+    }
+    let Some((_, config)) = best else { return };
+    for lengths in input.data.lengths.iter_mut().chain(&mut input.data.held_out) {
+        lengths.regroup(&config);
+    }
+    input.config = config;
+}
+
+/// The tokens per second on so many `nodes`. `None` unless the job surely fits their GPUs.
+fn speed(
+    input: &Input,
+    options: &Options,
+    config: &Config,
+    lengths: &Lengths,
+    nodes: u32,
+) -> Option<f64> {
+    let (mut args, mut lengths) = (input.args.clone(), lengths.clone());
+    args.nodes = nodes;
+    lengths.regroup(config);
+    let mesh = preflight::mesh(config, nodes * args.gpus_per_node).ok()?;
+    let prints_notes = false;
+    // Without lengths, the plan is for micro-batches that are full of the longest example.
+    let fullest = options.cluster.plan(&args, config, mesh, None, prints_notes).ok()?;
+    let planned = options.cluster.plan(&args, config, mesh, Some(lengths), prints_notes).ok()?;
+    let speed = planned.tokens_per_step() / planned.step()?.total();
+    (summary::Verdict::of(config, &fullest).fits == Some(true)).then_some(speed)
+}
