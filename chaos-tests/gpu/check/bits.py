@@ -139,6 +139,7 @@ def job_file(base: str, keys: str, bench: Bench) -> Json:
     chats = inputs.write_chats(bench.folder, inputs.chat_lengths(100, 60, 256))
     file = inputs.starter(bench, inputs.model(bench, base), chats, has_lora=True)
     flags = f"--training.steps={SCRIPT_STEPS} --training.global_batch_size=4 {keys}"
+    flags += " --training.local_batch_size=2"
     job = [file, "--checkpoint.interval=4", *flags.split()]
     return compare(bench, job, lose_one_then_all, 2, ["--min-nodes=1"])
 

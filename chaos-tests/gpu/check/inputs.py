@@ -36,6 +36,20 @@ SMALL = LLAMA_8B | {
 }
 MODELS: dict[str, Json] = {
     "8b": LLAMA_8B,
+    # A few layers of Qwen3-30B-A3B, of Gemma 3 4B and of Qwen3.5 4B.
+    "experts": LLAMA_8B
+    | {"model_type": "qwen3_moe", "hidden_size": 2048, "num_hidden_layers": 3, "vocab_size": 32064}
+    | {"num_key_value_heads": 4, "head_dim": 128, "moe_intermediate_size": 768}
+    | {"num_experts": 128, "num_experts_per_tok": 8, "norm_topk_prob": True},
+    "windows": LLAMA_8B
+    | {"model_type": "gemma3_text", "hidden_size": 2560, "intermediate_size": 10240}
+    | {"num_hidden_layers": 12, "vocab_size": 32064, "sliding_window": 1024}
+    | {"num_attention_heads": 8, "num_key_value_heads": 4}
+    | {"head_dim": 256, "query_pre_attn_scalar": 256, "tie_word_embeddings": True},
+    "linear": LLAMA_8B
+    | {"model_type": "qwen3_5_text", "hidden_size": 2560, "intermediate_size": 9216}
+    | {"num_hidden_layers": 8, "vocab_size": 32064, "full_attention_interval": 4}
+    | {"num_attention_heads": 16, "num_key_value_heads": 4, "head_dim": 256},
     # The proportions of the whole, all of whose weights one GPU cannot train.
     "quarter": LLAMA_8B | {"num_hidden_layers": 8, "vocab_size": 32064},
     "llama": SMALL,
@@ -49,13 +63,16 @@ MODELS: dict[str, Json] = {
     | {"model_type": "qwen3_5_text", "full_attention_interval": 2}
     | {"linear_num_key_heads": 2, "linear_num_value_heads": 4},
 }
-LARGE = "8b", "quarter"
+# The tiny model that stands in for each large one in a rehearsal.
+STAND_INS = {"8b": "llama", "quarter": "llama"}
+STAND_INS |= {"experts": "qwen3_moe", "windows": "gemma3", "linear": "qwen3.5"}
 
 # Chats have log-normal lengths: a sixth have over 2.7 times the median.
 SIGMA = 1.0
 PROMPT_SHARE = 0.3
-# The starter truncates longer chats.
+# No short chat is longer.
 MAX_LENGTH = 2048
+USUAL_CHATS = 700
 CHAT_TOKENS = range(100, 1000)
 # The sizes of the text for pretraining.
 WORDS, DOCUMENTS, DOCUMENT_LENGTH = 32000, 1000, 1000
@@ -79,7 +96,7 @@ def write_tokenizer(folder: Path, size: int) -> None:
 
 def model(bench: Bench, name: str) -> Path:
     """A Hugging Face folder, which the first row that needs it writes."""
-    name = "llama" if bench.machine.is_small and name in LARGE else name
+    name = STAND_INS.get(name, name) if bench.machine.is_small else name
     folder = bench.machine.work / "models" / name
     with locks[name]:
         if not (folder / "tokenizer_config.json").exists():
@@ -129,7 +146,11 @@ def write_chats(folder: Path, lengths: list[int]) -> Path:
 
 def starter(bench: Bench, base: Path, chats: Path, has_lora: bool) -> Path:
     """The file of `elastic init --finetune`, with the peers' adapters, and without validation."""
+    # It sizes the micro-batch for data of a usual size, with the same lengths.
+    few = chats.read_text()
+    chats.write_text(few * (USUAL_CHATS // few.count("\n") + 1))
     bench.run("init", bench.elastic("init", ".", f"--finetune={base}", f"--data={chats}"))
+    chats.write_text(few)
     path = bench.folder / "finetune.toml"
     lora = '[lora]\nr = {r}\nalpha = {lora_alpha}\ntarget_modules = "{target_modules}"\n'
     text = re.sub(r"\[lora\]\n(.+\n)+", lora.format(**LORA) if has_lora else "", path.read_text())

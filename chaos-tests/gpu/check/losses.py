@@ -12,7 +12,7 @@ RATE = 1e-3
 CHATS = 16
 KEYS = f"""--training.steps={STEPS} --optimizer.lr={RATE} --optimizer.weight_decay=0
     --optimizer.beta1=0.9 --optimizer.beta2=0.95 --optimizer.eps=1e-8 --training.max_norm=1
-    --lr_scheduler.warmup_steps=0 --lr_scheduler.min_lr_factor=1"""
+    --lr_scheduler.warmup_steps=0 --lr_scheduler.min_lr_factor=1 --training.local_batch_size=4"""
 # The largest difference from transformers' loss in float32.
 TOLERANCES = {"float32": 1e-3, "bfloat16": 2e-2}
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -135,7 +136,10 @@ def finetune_starter(job: Finetune, bench: Bench) -> Json:
     file = inputs.starter(bench, inputs.model(bench, job.base), chats, job.has_lora)
     keys = [f"--training.steps={STEPS}", f"--training.global_batch_size={len(job.lengths)}"]
     keys += [f"--training.seq_len={job.max_length}"] * (job.max_length > inputs.MAX_LENGTH)
-    keys += [f"--training.local_batch_size={job.local_batch_size}"] * bool(job.local_batch_size)
+    # The starter's step has more chats than some of these jobs'.
+    [chosen] = re.findall(r"local_batch_size = (\d+)", file.read_text())
+    size = job.local_batch_size or min(int(chosen), len(job.lengths))
+    keys += [f"--training.local_batch_size={size}"]
     keys += ["--quantize.base=nf4"] * job.is_nf4
     keys += ["--optimizer.lr=2e-5", FEW_CHECKPOINTS] * (not job.has_lora)
     keys += [f"--checkpoint.interval={SAVED}"] * job.is_restarted
@@ -204,6 +208,30 @@ def finetuning_rows(job: Finetune) -> list[Row]:
     ]
 
 
+def long_rows() -> list[Row]:
+    """The peers take one chat at a time, with the attention that libtorch finds fastest."""
+    job = Finetune(lengths=(8192, 8192))
+    return [
+        Row("elastic", partial(finetune_starter, job)),
+        Row("trl-liger", partial(finetune_trl, job, {"liger": True, "keeps_activations": True}, 1)),
+        Row("unsloth", partial(finetune_trl, job, {"unsloth": True}, 1)),
+    ]
+
+
+def family_rows() -> list[Row]:
+    """The starter beside stock TRL. Their adapters for experts differ, so those train all weights."""
+    jobs = [
+        (Finetune("experts", has_lora=False), 8),
+        (replace(LONG_CHATS, base="windows"), 4),
+        (Finetune("linear"), 8),
+    ]
+    rows = []
+    for job, micro_batch in jobs:
+        rows.append(Row(job.base, partial(finetune_starter, job)))
+        rows.append(Row(f"{job.base}-trl", partial(finetune_trl, job, {}, micro_batch)))
+    return rows
+
+
 def script_rows() -> list[Row]:
     """All take one chat at a time, and recompute every layer, as the generated script does."""
     short, long = Finetune(), Finetune(lengths=(8192,))
@@ -230,14 +258,16 @@ LONG_CHATS = Finetune(lengths=(4096, 3000, 2000, 3500))
 SHAPES = [
     Row("pretrain-1b", partial(pretrain_engine, LLAMA_1B)),
     Row("lora-long", partial(finetune_starter, LONG_CHATS)),
-    Row("lora-16", partial(finetune_starter, Finetune(local_batch_size=16))),
+    Row("lora-2", partial(finetune_starter, Finetune(local_batch_size=2))),
 ]
 FULL = Finetune("quarter", has_lora=False)
 GROUPS = [
     Group("pretrain", "Pretraining a quarter of Llama 3 8B", pretraining_rows()),
     Group("lora", "LoRA on Llama 3 8B", finetuning_rows(Finetune(is_restarted=True))),
     Group("qlora", "QLoRA on Llama 3 8B", finetuning_rows(Finetune(is_nf4=True))),
+    Group("long", "LoRA on Llama 3 8B, with chats of 8,192 tokens", long_rows()),
     Group("full", "Fine-tuning all weights of a quarter of Llama 3 8B", finetuning_rows(FULL)),
+    Group("families", "Experts, sliding windows and linear attention", family_rows()),
     Group("shapes", "Other shapes, for `elastic plan`", SHAPES),
     Group("trainer", "LoRA on Llama 3 8B with transformers' Trainer", script_rows()),
 ]

@@ -118,7 +118,7 @@ trainer = trainer_class(
     callbacks=[] if job.get("devices") else [StepLog()],
 )
 # PEFT would widen each adapter's input to float32, and autocast would narrow it again.
-is_tuned = job.get("unpadded") and lora
+is_tuned = job.get("liger") and lora
 with disable_input_dtype_casting(trainer.model) if is_tuned else nullcontext():
     is_restart = job.get("saved_step") and any(Path("saved").glob("checkpoint-*"))
     trainer.train(resume_from_checkpoint=bool(is_restart) or None)
