@@ -109,6 +109,8 @@ cudnn() {
     mkdir -p "$at"
     cp -r "$downloads"/nvidia/*/include "$downloads/include" "$at"
     cp "$list" "$at/wheels.txt"
+    # A build without the headers watches only this file.
+    touch engine/cudnn/src/missing.cpp
     rm -r "$downloads"
 }
 

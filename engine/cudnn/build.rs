@@ -8,7 +8,12 @@ fn main() {
     let headers = PathBuf::from(env::var_os("CUDNN_HEADERS").unwrap_or("../../.deps/cudnn".into()));
     let source = if headers.is_dir() { "src/attention.cpp" } else { "src/missing.cpp" };
     println!("cargo::rerun-if-changed={source}");
-    println!("cargo::rerun-if-changed={}", headers.display());
+    // Cargo would take a missing folder for a change, in every build.
+    if headers.is_dir() {
+        println!("cargo::rerun-if-changed={}", headers.display());
+    } else {
+        println!("cargo::warning=long sequences will train slower on Hopper: run `make setup`");
+    }
     cc::Build::new()
         .cpp(true)
         .std("c++17")

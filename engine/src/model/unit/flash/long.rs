@@ -48,10 +48,12 @@ pub fn cudnn_attention(
             let fast = |inputs: [&Tensor; 3], _| padded(inputs, 1);
             wrong_values(&context(index)?.gpu, heads, &[None], fast)
         });
-        if !self_check::passes("cuDNN's attention", "the slower FlashAttention-2", wrong) {
-            let mut checks = CHECKS.lock();
-            checks.retain(|(checked, _)| *checked != heads);
-            checks.push((heads, None));
+        let passed = self_check::passes("cuDNN's attention", "the slower FlashAttention-2", wrong);
+        if !matches!(passed, Ok(true)) {
+            CHECKS.lock().retain(|(checked, _)| *checked != heads);
+        }
+        if !passed? {
+            CHECKS.lock().push((heads, None));
         }
     }
     Ok(with_cudnn(heads, |cudnn| Ok(cudnn.version())).ok())

@@ -39,7 +39,7 @@ pub fn wide_attention_falls_back(
     if !checks.iter().any(|(checked, _)| *checked == heads) {
         let faster = format!("FlashAttention for heads of width {width}");
         let wrong = wrong_values(&context(index)?.gpu, heads, &[None, Some(40)], as_documents);
-        let passed = self_check::passes(&faster, "slower attention kernels", wrong);
+        let passed = self_check::passes(&faster, "slower attention kernels", wrong)?;
         checks.push((heads, passed));
     }
     Ok(checks.contains(&(heads, false)))
