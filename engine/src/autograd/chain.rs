@@ -36,7 +36,7 @@ pub struct Chain {
     pub(super) compute: Kind,
     /// What each block keeps between its passes.
     pub(crate) keeps: Vec<Keeps>,
-    /// All blocks keep everything of a micro-batch that has at most so many tokens on this rank.
+    /// All blocks keep everything of a lone micro-batch with at most so many tokens on this rank.
     pub(crate) short_tokens: usize,
     rotations: Rotations,
     /// For the layers with a RoPE base of their own.

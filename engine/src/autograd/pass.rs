@@ -38,6 +38,8 @@ pub struct Pass {
     peers: Peers,
     /// Whether its backward passes come in parts.
     in_parts: bool,
+    /// Whether other micro-batches hold their activations at the same time.
+    in_round: bool,
     /// Output of the last unit that ran forward.
     hidden: Option<Tensor>,
     /// Gradient of the input of the last unit that ran backward.
@@ -74,13 +76,28 @@ impl Pass {
         let mut batch = batch.part_of(&peers.context)?;
         batch.sequences.loss_weight = batch.counted() as f64 / divisor;
         let (hidden, gradient, kept, loss) = (None, None, Vec::new(), None);
-        Ok(Self { batch, divisor, peers, in_parts: false, hidden, gradient, kept, loss })
+        Ok(Self {
+            batch,
+            divisor,
+            peers,
+            in_parts: false,
+            in_round: false,
+            hidden,
+            gradient,
+            kept,
+            loss,
+        })
     }
 
     /// The same, of whose units [`Part::Input`] runs backward before [`Part::Weights`].
     #[must_use]
     pub fn in_parts(self, in_parts: bool) -> Self {
         Self { in_parts, ..self }
+    }
+
+    /// The same, which runs through each unit together with other micro-batches.
+    pub(crate) fn in_round(self, in_round: bool) -> Self {
+        Self { in_round, ..self }
     }
 
     /// The micro-batch.
@@ -163,7 +180,7 @@ impl Chain {
             pass.kept.push(Kept { unit, what: What::Activations(segment, Cheap::default()) });
             return Ok(());
         }
-        let is_short = batch.inputs.numel() <= self.short_tokens;
+        let is_short = !pass.in_round && batch.inputs.numel() <= self.short_tokens;
         let keeps = if is_short { Keeps::All } else { self.keeps[unit - 1] };
         let what = if keeps == Keeps::Input {
             let forward = || self.block(unit, &input, batch, peers, Notes::default());

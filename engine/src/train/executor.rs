@@ -145,7 +145,8 @@ impl Executor<'_> {
             let (passes, indices) = (&mut rounds[turn as usize], &turns[turn as usize]);
             if kind == Kind::Forward && chunk == 0 {
                 for &index in indices {
-                    passes.push(self.read(index, &mut outputs)?.in_parts(splits_backward));
+                    let pass = self.read(index, &mut outputs)?;
+                    passes.push(pass.in_parts(splits_backward).in_round(indices.len() > 1));
                 }
             }
             // In a pipeline, a turn has one micro-batch.

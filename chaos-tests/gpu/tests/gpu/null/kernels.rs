@@ -135,7 +135,7 @@ fn loras_sums_are_made_inside_the_matmuls() {
         let keys = format!("model.n_layers={layers} lora.r=8 lora.target_modules=all-linear");
         let mut job = Job::new(1, &keys);
         (job.setup.steps, job.setup.micro_batches) = (1, 1);
-        blocks(&logs(job)[0], "CUDAFunctor_add<c10::BFloat16>").len()
+        blocks(&logs(job)[0], "CUDAFunctor_addIN3c108BFloat16").len()
     };
     // Those of the two residual connections, forward and backward.
     assert_eq!(additions(2) - additions(1), 4);
