@@ -165,6 +165,7 @@ pub(super) fn run(folder: &Path, mut args: StarterArgs) -> Result<Exit, ExitErro
              write to, run `{command}` instead"
         );
     }
+    args.fleet.check_machines()?;
     args.warnings().iter().for_each(|warning| eprintln!("elastic: warning: {warning}"));
     // `write` refuses an existing job file, and must not wait for the hub.
     let is_new = !folder.join("finetune.toml").exists();
@@ -172,7 +173,16 @@ pub(super) fn run(folder: &Path, mut args: StarterArgs) -> Result<Exit, ExitErro
         |model: &String| is_new && model != FINETUNE_MODEL && needs_transformers(model);
     let is_foreign = args.finetune.as_ref().is_some_and(is_foreign);
     let sized = match args.finetune.as_deref().zip(data.as_deref()) {
-        Some((model, data)) if is_new && !is_foreign => args.fleet.sized_starter(model, data)?,
+        Some((model, data)) if is_new && !is_foreign => args.fleet.sized_starter(model, data),
+        _ if is_new && args.fleet.names_machines() => {
+            let why = if is_foreign {
+                "the built-in engine lacks this model"
+            } else {
+                "there is no --data"
+            };
+            eprintln!("elastic: warning: the batch is not sized for these machines, because {why}");
+            None
+        }
         _ => None,
     };
     let (mut files, commands) = match (&args.finetune, &args.trainer) {

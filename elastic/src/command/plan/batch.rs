@@ -10,10 +10,12 @@ use crate::command::{preflight, run::lengths::Lengths};
 
 /// The sizes of a micro-batch that are tried.
 const SIZES: [u32; 5] = [1, 2, 4, 8, 16];
-/// A larger micro-batch takes more memory and leaves fewer GPUs a share, so it must gain this much.
+/// The plan's differences in speed count from this factor on.
 const MIN_GAIN: f64 = 1.03;
+/// Matmuls and attention get more efficient up to about so many tokens, which the plan does not show.
+const EFFICIENT_TOKENS: f64 = 8192.0;
 /// A step grows to keep its GPUs busy, but not beyond so many examples, or to fewer steps than this.
-const MAX_BATCH: u32 = 128;
+const MAX_BATCH: u64 = 128;
 const MIN_STEPS: u64 = 300;
 
 /// Gives the job the fastest batch that fits `args.nodes` nodes, and has a micro-batch for each GPU
@@ -26,16 +28,18 @@ pub(super) fn fit(input: &mut Input, options: &Options) {
     let gpus = nodes[1] * input.args.gpus_per_node;
     let usual = u32::try_from(input.config.training.global_batch_size).unwrap_or(1);
     let examples = steps * u64::from(usual);
+    let largest = ((examples / MIN_STEPS).min(MAX_BATCH) as u32).max(2 * usual - 1);
+    // Validation reads only whole micro-batches.
+    let one_in = lengths.sampling.map_or(1, u64::from) as usize;
+    let held_out = one_in * input.data.held_out.as_ref().map_or(0, Lengths::sequences);
     let mut best: Option<(f64, Config)> = None;
     for size in SIZES {
         let batch = usual.next_multiple_of(size * gpus);
-        let may_grow = batch <= MAX_BATCH && examples / u64::from(batch) >= MIN_STEPS;
-        // Validation reads only whole micro-batches.
-        let held_out = input.data.held_out.as_ref().map_or(0, Lengths::sequences);
-        let has_data = 2 * size as usize <= held_out && (batch < 2 * usual || may_grow);
-        if size > 1 && !has_data {
+        if size > 1 && (batch > largest || 2 * size as usize > held_out) {
             break;
         }
+        // Even with one example in each micro-batch, some GPUs may have to stay idle.
+        let batch = if batch > largest { largest / usual * usual } else { batch };
         let mut config = input.config.clone();
         config.training.local_batch_size = size;
         config.training.global_batch_size = batch.into();
@@ -46,7 +50,10 @@ pub(super) fn fit(input: &mut Input, options: &Options) {
         else {
             break;
         };
-        if best.as_ref().is_none_or(|(best, _)| speed >= MIN_GAIN * best) {
+        // A larger micro-batch takes more memory, and a larger step changes the recipe.
+        let is_free = f64::from(size) * lengths.useful() <= EFFICIENT_TOKENS && batch < 2 * usual;
+        let needed = if is_free { 1.0 / MIN_GAIN } else { MIN_GAIN };
+        if best.as_ref().is_none_or(|(best, _)| speed >= needed * best) {
             best = Some((speed, config));
         }
     }

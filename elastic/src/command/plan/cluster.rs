@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use clap::Args;
 use config::{Config, gpu_machine, planned_gpu};
 use layouts::{
-    cost::{Conditions, Costs, Evaluation, GPUS, GpuModel, PER_GBIT, Speeds},
+    cost::{Conditions, Costs, Evaluation, GPUS, GpuModel, HEADROOM, PER_GBIT, Speeds},
     estimate::{Rates, StepTime},
     mesh::Mesh,
 };
@@ -175,8 +175,12 @@ fn for_fullest_micro_batch(costs: Costs, mesh: Mesh, lengths: Option<&Lengths>) 
     if costs.model.run.local_batch == 1 || mesh.cuts() > 1 || mesh.stages > 1 {
         return costs;
     }
+    // The sample may lack the longest example.
+    let length = length.max(costs.model.run.seq_len.div_ceil(costs.model.run.local_batch));
     let layout = costs.price(mesh);
-    if layout.recomputes && costs.short_length(&layout) < length {
+    let usable = costs.machine.gpu_bytes.unwrap_or(costs.machine.host_bytes) as f64;
+    let is_close = HEADROOM * layout.memory.total() > usable;
+    if is_close || layout.recomputes && costs.short_length(&layout) < length {
         return costs;
     }
     let model = costs.model.with_seq_len(length);

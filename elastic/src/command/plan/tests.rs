@@ -235,12 +235,13 @@ fn the_starters_batch_suits_its_examples_and_its_gpus() {
         (job.global_batch_size, job.local_batch_size)
     };
     assert_eq!(batch(chats.repeat(44), "H200", 1), (16, 16));
-    assert_eq!(batch(longest.repeat(700), "H200", 1), (16, 2));
+    assert_eq!(batch(longest.repeat(700), "H200", 1), (16, 4));
     // A full micro-batch must fit.
     assert_eq!(batch(chats.repeat(44), "L4", 1), (16, 2));
     // Each GPU gets a micro-batch, and the step grows only if enough steps remain.
     assert_eq!(batch(chats.repeat(44), "H200", 8), (16, 2));
     assert_eq!(batch(chats.repeat(440), "H200", 8), (64, 8));
+    assert_eq!(batch(chats.repeat(44), "H200", 256), (16, 1));
     // Two micro-batches are held out.
     assert_eq!(batch(chats.repeat(6), "H200", 1), (16, 2));
 }

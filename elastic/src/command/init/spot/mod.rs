@@ -147,16 +147,27 @@ impl SpotArgs {
         self.machine().map(|machine| machine.gpu).or(self.gpu)
     }
 
+    pub(super) fn names_machines(&self) -> bool {
+        self.known_gpu().is_some() || self.nodes.is_some() || self.nproc_per_node.is_some()
+    }
+
+    /// Refuses machines whose GPU is not known.
+    pub(super) fn check_machines(&self) -> Result<()> {
+        self.hardware().0.check()?;
+        ensure!(
+            !self.names_machines() || self.known_gpu().or_else(config::planned_gpu).is_some(),
+            "this machine has no GPU: name one with --gpu or --instance-type"
+        );
+        Ok(())
+    }
+
     /// The starter's job with a batch for the GPUs that the flags name, or else for this machine's.
     /// `None` if there are none.
-    pub(super) fn sized_starter(&self, model: &str, data: &str) -> Result<Option<config::Config>> {
-        let (cluster, _) = self.hardware();
-        cluster.check()?;
+    pub(super) fn sized_starter(&self, model: &str, data: &str) -> Option<config::Config> {
         if self.known_gpu().or_else(config::planned_gpu).is_none() {
-            let has_size = self.nodes.is_some() || self.nproc_per_node.is_some();
-            ensure!(!has_size, "this machine has no GPU: name one with --gpu or --instance-type");
-            return Ok(None);
+            return None;
         }
+        let (cluster, _) = self.hardware();
         let nodes = self.nodes.unwrap_or((1, 1)).into();
         let sized = plan::starter([model, data], nodes, self.nproc_per_node, cluster);
         let warn = |error| {
@@ -166,7 +177,7 @@ impl SpotArgs {
                  short, raise training.local_batch_size"
             );
         };
-        Ok(sized.map_err(warn).ok())
+        sized.map_err(warn).ok()
     }
 
     fn hardware(&self) -> (ClusterArgs, PriceArgs) {
