@@ -143,6 +143,10 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings)> {
     // Async TP rounds differently, which the canary's single rank cannot show.
     let has_tp = matches!(device, Device::Gpu(_)) && config.parallelism.tensor_parallel_degree > 1;
     arithmetic[0] ^= u8::from(has_tp && config.parallelism.enable_async_tensor_parallel);
+    // So do LoRA's fused sums, which stored jobs may have begun without.
+    let is_narrow = dtype(&config) != engine::config::Dtype::Float32;
+    let fuses_lora = matches!(device, Device::Gpu(_)) && is_narrow && config.uses_lora();
+    arithmetic[0] ^= u8::from(fuses_lora) << 1;
     // So do the kernels that replace FlashAttention if it fails its check.
     let shape = shape(&config)?;
     let falls_back =

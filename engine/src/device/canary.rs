@@ -64,8 +64,8 @@ pub fn canary_digest(device: Device, dtype: Dtype) -> Result<[u8; 32], Error> {
             hash.update(torch);
         }
         if dtype != Dtype::Float32 {
-            // Versions what this step cannot show: the calls of long attention, and LoRA's sums.
-            hash.update(b"kernels 3");
+            // Versions how attention is split into calls, which this short step cannot show.
+            hash.update(b"attention 2");
         }
     } else {
         // Existing jobs stored a digest that includes this bfloat16 loss.
