@@ -19,7 +19,6 @@ export DEPS VENV TEXT
 # Before the default of LIBTORCH, which CUDA=1 changes.
 -include scripts/gpu.mk
 export LIBTORCH ?= $(deps)/libtorch/torch
-export CUDNN_HEADERS ?= $(deps)/cudnn
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
 export ELASTIC_TEST_PYTHON ?= $(abspath $(VENV))/bin/python
 export ELASTIC_COMMIT := $(shell scripts/commit.sh)

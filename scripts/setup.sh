@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Fetches what a build and the example need, once: libtorch, cuDNN's headers and a text. For
-# the wheel, `setup.sh cudnn` fetches only those headers, and `setup.sh newest` the newest tested torch.
+# Fetches what a build and the example need, once: libtorch and a text. `setup.sh newest`
+# instead fetches the newest tested torch, for the wheel.
 #
 #   DEPS      where to (default .deps)
 #   LIBTORCH  a libtorch 2.11.0 of your own: then none is fetched
@@ -94,26 +94,6 @@ PYTHON
     rm -r "$downloads"
 }
 
-cudnn() {
-    local at=$deps/cudnn list=scripts/cudnn-headers.txt downloads=$downloads/cudnn wheel
-    if cmp --silent "$list" "$at/wheels.txt"; then
-        return
-    fi
-    echo "setup: fetching the headers of cuDNN (25 MB) into $at"
-    download "$list" --only-binary=:all: --python-version 3.12 --implementation cp \
-        --platform manylinux_2_27_x86_64 --platform manylinux2014_x86_64
-    for wheel in "$downloads"/*.whl; do
-        python3 -m zipfile --extract "$wheel" "$downloads"
-    done
-    rm -rf "$at"
-    mkdir -p "$at"
-    cp -r "$downloads"/nvidia/*/include "$downloads/include" "$at"
-    cp "$list" "$at/wheels.txt"
-    # A build without the headers watches only this file.
-    touch engine/cudnn/src/missing.cpp
-    rm -r "$downloads"
-}
-
 text() {
     local at=$deps/shakespeare
     if [ -d "$at" ]; then
@@ -129,11 +109,10 @@ text() {
     mv "$at.partial" "$at"
 }
 
-case ${1:-} in cudnn | newest)
-    "$1"
+if [ "${1:-}" = newest ]; then
+    newest
     exit
-    ;;
-esac
+fi
 if [ -n "${LIBTORCH:-}" ] && [ "$LIBTORCH" != "$(realpath -ms "$deps")/libtorch/torch" ]; then
     [ -e "$LIBTORCH/lib/libtorch_cpu.so" ] ||
         fail "LIBTORCH=$LIBTORCH has no lib/libtorch_cpu.so: correct it or leave it unset"
@@ -143,7 +122,6 @@ else
     libtorch
     [ "${CUDA:-}" != 1 ] || cuda
 fi
-cudnn
 if [ -z "${TEXT:-}" ]; then
     text
 fi

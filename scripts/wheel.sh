@@ -19,7 +19,6 @@ if [ -n "$conda" ] && "$conda" create --quiet --yes --no-deps --prefix "$work/ma
 else
     echo "wheel: without micromamba or conda, it needs a glibc as new as this machine's" >&2
 fi
-scripts/setup.sh cudnn
 if [ "$(uname -sm)" = "Linux x86_64" ]; then
     scripts/setup.sh newest
     ELASTIC_NEWEST_TORCH=$(realpath "${DEPS:-.deps}"/libtorch-newest/torch)

@@ -52,10 +52,6 @@ def build(linker: Path | None = None) -> Path:
     """Returns the folder of cargo's outputs. `linker` is a `cc` to link them with again."""
     if folder := os.environ.get("ELASTIC_PREBUILT"):
         return Path(folder).absolute()
-    # These variables of pip's build isolation would hide pip itself.
-    outside = {k: v for k, v in os.environ.items() if k not in ("PYTHONPATH", "PYTHONNOUSERSITE")}
-    if subprocess.run(["bash", "scripts/setup.sh", "cudnn"], env=outside).returncode:
-        print("without cuDNN's headers, long sequences train slower on Hopper", file=sys.stderr)
     commit = subprocess.check_output(["sh", "scripts/commit.sh"], text=True)
     os.environ["ELASTIC_COMMIT"] = commit.strip()
     profile = "--profile=" + os.environ.get("ELASTIC_CARGO_PROFILE", "release")

@@ -12,8 +12,6 @@ __attribute__((visibility("hidden"))) char elastic_single_threaded asm("__libc_s
 
 namespace std {
 template basic_ostringstream<char>::basic_ostringstream();
-template basic_stringstream<char>::basic_stringstream();
-template char *string::data() noexcept;
 #if _GLIBCXX_RELEASE >= 11
 template string basic_ostringstream<char>::str() const &;
 template string basic_stringbuf<char>::str() const &;

@@ -32,7 +32,7 @@ pub use device::{
 };
 pub use error::{Error, catch_out_of_memory, out_of_memory};
 pub use ffi::{cuda::load_cuda, keep_memory};
-pub use model::unit::flash::{long::cudnn_attention, wide::wide_attention_falls_back};
+pub use model::unit::flash::wide::wide_attention_falls_back;
 pub use parallel::{
     connector::Connector,
     fsdp::rounds::{all_reduce_in_one_hop, keep_weights_gathered, recompute_activations},

@@ -152,13 +152,6 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings)> {
     let falls_back =
         catch_out_of_memory(|| wide_attention_falls_back(device, dtype(&config), &shape));
     arithmetic[1] ^= u8::from(falls_back?);
-    // And each version of cuDNN, on sequences that are too long for the canary.
-    if config.elastic.reduction == config::schema::Reduction::Ordered {
-        let seq_len = config.training.seq_len as usize;
-        let cudnn = || engine::cudnn_attention(device, dtype(&config), &shape, seq_len);
-        let version = catch_out_of_memory(cudnn)?.unwrap_or(0).to_le_bytes();
-        arithmetic[2..].iter_mut().zip(version).for_each(|(byte, other)| *byte ^= other);
-    }
     let settings = config.worker_settings(Digests { dataset: corpus.digest(), arithmetic })?;
     let folder = start.dump_folder.join("nodes").join(start.node.as_str()).join("ledger");
     let ledger = folder.join(format!("{}.jsonl", std::process::id()));

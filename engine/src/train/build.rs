@@ -10,12 +10,8 @@ use shards::layout::{Layout, build::expert_parallel_layout};
 
 use crate::{
     Config, Device, Error, config,
-    config::Reduction,
     device::cuda,
-    model::{
-        Chain, registry,
-        unit::flash::{long::cudnn_attention, wide::wide_attention_falls_back},
-    },
+    model::{Chain, registry, unit::flash::wide::wide_attention_falls_back},
     parallel::sharding::Placement,
     params::base::Base,
 };
@@ -46,15 +42,7 @@ pub(super) fn build(config: &Config) -> Result<Built, Error> {
     let layout = expert_parallel_layout(trained.parameters(), lanes, tp_groups)?;
     let layout = Arc::new(layout.with_balance_step(balance_step));
     check(config, &whole, &layout)?;
-    // Checks the attention kernels now. Attention looks up the cached results.
-    if config.reduction == Reduction::Ordered {
-        cudnn_attention(
-            config.device,
-            config.training.dtype,
-            &config.model,
-            config.training.seq_len,
-        )?;
-    }
+    // Tests FlashAttention on wide heads now. Attention looks up the cached result.
     wide_attention_falls_back(config.device, config.training.dtype, &config.model)?;
     let base = extensions.lora.as_ref().map(|lora| {
         Base::new(whole.parameters(), lora, config, tp_groups, config.base_weights.clone())

@@ -148,7 +148,6 @@ impl GpuModel {
             float8: fitted.float8 * float8,
             float32: fitted.float32 * float32,
             flash_attention: fitted.flash_attention * half,
-            has_deterministic_cudnn: self.sm == 90,
             cudnn_attention: fitted.cudnn_attention * half,
             memory: fitted.memory * memory,
             nvlink: if self.has_nvlink() { fitted.nvlink * nvlink } else { WITHOUT_NVLINK },

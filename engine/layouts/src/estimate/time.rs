@@ -4,16 +4,10 @@
 //! counts of bytes here are fitted to that trace for Llama 8B. A test of `elastic plan` compares
 //! the sum with steps that were measured on one H200.
 
-use std::ops::RangeInclusive;
-
 use serde::{Deserialize, Serialize};
 
 use super::{Estimator, F32, GpuOptions, wire::Wire};
-use crate::{
-    mesh::Mesh,
-    model::{Dimension, Footprint},
-    recompute::Keeps,
-};
+use crate::{mesh::Mesh, model::Footprint, recompute::Keeps};
 
 /// Times that a block's other kernels move each activation that it keeps.
 const ACTIVATION_PASSES: f64 = 2.7;
@@ -33,8 +27,6 @@ const NF4_BYTES: f64 = 0.5625;
 const SUSTAINED_BANDWIDTH: f64 = 0.88;
 /// How much longer attention takes when its backward pass is deterministic.
 const DETERMINISM: f64 = 1.13;
-/// The lengths of sequences for which the engine has cuDNN's attention, where the GPU does.
-const CUDNN_LENGTHS: RangeInclusive<f64> = 2048.0..=16384.0;
 /// Seconds in which the host launches the kernels and collectives of a unit, for a micro-batch.
 /// It is assumed: the host limited none of the timed jobs without adapters.
 const LAUNCH_SECONDS: f64 = 0.7e-3;
@@ -54,13 +46,10 @@ pub struct Rates {
     pub float8: f64,
     /// Matmuls and attention in float32.
     pub float32: f64,
-    /// FlashAttention-2.
+    /// FlashAttention-2, which `ordered` uses.
     pub flash_attention: f64,
-    /// cuDNN's attention.
+    /// cuDNN's attention, which is not deterministic.
     pub cudnn_attention: f64,
-    /// Whether the engine uses that for deterministic attention too.
-    #[serde(skip)]
-    pub has_deterministic_cudnn: bool,
     /// The peak bandwidth of device memory.
     pub memory: f64,
     /// What a rank sends within its node.
@@ -87,7 +76,6 @@ impl Rates {
         float32: 45e12,
         flash_attention: 272e12,
         cudnn_attention: 421e12,
-        has_deterministic_cudnn: true,
         memory: 2.4e12,
         nvlink: 350e9,
         network: 45e9,
@@ -281,15 +269,9 @@ impl Estimator {
         let weight_bytes = exposed_reads * element_bytes * weights / tensor;
         // Two matmuls over half of the sequence, and five in the backward pass.
         let scores = 2.0 * tokens * fill.context * model.facts.queries as f64 / tensor;
-        let heads = model.facts.divided(Dimension::QueryHeads);
-        let uses_cudnn = rates.has_deterministic_cudnn
-            && mesh.context == 1
-            && CUDNN_LENGTHS.contains(&fill.context)
-            && heads.is_none_or(|heads| model.facts.queries <= 128 * heads);
         let (matmul, attention) = match (element_bytes == F32, work.fast) {
             (true, _) => (rates.float32, rates.float32),
             (false, true) => (rates.matmul, rates.cudnn_attention),
-            (false, false) if uses_cudnn => (rates.matmul, rates.cudnn_attention / DETERMINISM),
             (false, false) => (rates.matmul, rates.flash_attention / DETERMINISM),
         };
 

@@ -1,8 +1,6 @@
 //! Calls of libtorch's FlashAttention-2 on GPUs: documents and sliding windows in variable-length
 //! calls, and a deterministic backward pass that fills the GPU.
 
-mod check;
-pub(crate) mod long;
 pub(crate) mod wide;
 
 use layouts::estimate::attention::{Launch, TILE};
@@ -49,11 +47,6 @@ pub(super) fn attend(
 ) -> Result<Tensor, Error> {
     let (batch, time, ..) = inputs[0].size4()?;
     let call = |inputs: [&Tensor; 3], visible| -> Result<Tensor, Error> {
-        if let (Visible::Causal, None) = (&visible, sinks)
-            && let Some(out) = long::attend(inputs)?
-        {
-            return Ok(out);
-        }
         let [query, key, value] = inputs.map(|x| x.f_contiguous()?.f_transpose(1, 2));
         Ok(fused_attention([&query?, &key?, &value?], visible, sinks, None)?.f_transpose(1, 2)?)
     };

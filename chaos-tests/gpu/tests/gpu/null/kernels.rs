@@ -80,7 +80,7 @@ fn campaign_kernels_that_fail_their_check_are_replaced() {
     let output = read(&run, "nodes/n1/worker-0.log");
     for line in [
         // The queries' gradients, with and without a window.
-        "heads of width 256 failed its check on this GPU (wrong values: 614400)",
+        "heads of width 256 failed its check on this GPU (wrong values: 307200)",
         "a fused kernel failed its check on this GPU (dequantize_nf4 gives wrong values)",
     ] {
         assert_eq!(output.matches(line).count(), 1, "{output}");
@@ -139,29 +139,4 @@ fn loras_sums_are_made_inside_the_matmuls() {
     };
     // Those of the two residual connections, forward and backward.
     assert_eq!(additions(2) - additions(1), 4);
-}
-
-/// cuDNN's calls and FlashAttention's backward kernels, in a step of one layer.
-fn attention_calls(gpu: &str, seq_len: u32) -> [usize; 2] {
-    let keys = "model.n_layers=1 model.n_heads=32 model.n_kv_heads=8 model.head_dim=128";
-    let mut job = Job::on_bytes(1, keys).with("NULL_CUDA_GPU", gpu);
-    (job.setup.seq_len, job.setup.steps, job.setup.micro_batches) = (seq_len as _, 1, 1);
-    let log = logs(job).remove(0);
-    let (_, training) = log.split_once("nccl create").expect("a communicator");
-    [training.matches("cudnnBackendExecute").count(), blocks(&log, FLASH).len()]
-}
-
-#[test]
-fn long_sequences_take_cudnns_attention_on_hopper() {
-    // One call forward, and two of the eight groups of heads at a time backward.
-    assert_eq!(attention_calls("H100", 8192), [5, 0]);
-}
-
-#[test]
-#[ignore = "campaign: variations"]
-fn campaign_attention_is_chosen_by_shape_and_gpu() {
-    assert_eq!(attention_calls("H100", 3000), [2, 0]);
-    for (gpu, seq_len) in [("H100", 1024), ("H100", 32768), ("A100", 8192)] {
-        assert_eq!(attention_calls(gpu, seq_len), [0, 1], "{gpu}, {seq_len}");
-    }
 }
