@@ -185,13 +185,17 @@ pub(super) fn run(folder: &Path, mut args: StarterArgs) -> Result<Exit, ExitErro
         }
         _ => None,
     };
+    let finetune_commands = format!(
+        "train on this machine's GPUs, or on its CPU if it has none:\n  \
+         elastic run finetune.toml\n\
+         to estimate its time and cost on spot GPUs, with a machine's price for an hour:\n  \
+         elastic plan finetune.toml {} --price DOLLARS",
+        args.fleet.plan_flags()
+    );
     let (mut files, commands) = match (&args.finetune, &args.trainer) {
         (Some(model), _) => (
             vec![("finetune.toml", finetune_file(model, data.as_deref(), sized.as_ref()))],
-            "train on this machine's GPUs, or on its CPU if it has none:\n  \
-             elastic run finetune.toml\n\
-             to estimate its time and cost on spot GPUs, with a machine's price for an hour:\n  \
-             elastic plan finetune.toml --instance-type g6e.xlarge --nodes 1:2 --price DOLLARS",
+            &*finetune_commands,
         ),
         (_, Some(model)) => (
             vec![("train.py", args.script(model, data.as_deref(), folder))],

@@ -6,7 +6,10 @@
 use config::Config;
 
 use super::{Input, Options, summary};
-use crate::command::{preflight, run::lengths::Lengths};
+use crate::{
+    cli::PlanArgs,
+    command::{preflight, run::lengths::Lengths},
+};
 
 /// The sizes of a micro-batch that are tried.
 const SIZES: [u32; 5] = [1, 2, 4, 8, 16];
@@ -29,13 +32,12 @@ pub(super) fn fit(input: &mut Input, options: &Options) {
     let usual = u32::try_from(input.config.training.global_batch_size).unwrap_or(1);
     let examples = steps * u64::from(usual);
     let largest = ((examples / MIN_STEPS).min(MAX_BATCH) as u32).max(2 * usual - 1);
-    // Validation reads only whole micro-batches.
     let one_in = lengths.sampling.map_or(1, u64::from) as usize;
     let held_out = one_in * input.data.held_out.as_ref().map_or(0, Lengths::sequences);
     let mut best: Option<(f64, Config)> = None;
     for size in SIZES {
         let batch = usual.next_multiple_of(size * gpus);
-        if size > 1 && (batch > largest || 2 * size as usize > held_out) {
+        if size > 1 && batch > largest {
             break;
         }
         // Even with one example in each micro-batch, some GPUs may have to stay idle.
@@ -53,15 +55,29 @@ pub(super) fn fit(input: &mut Input, options: &Options) {
         // A larger micro-batch takes more memory, and a larger step changes the recipe.
         let is_free = f64::from(size) * lengths.useful() <= EFFICIENT_TOKENS && batch < 2 * usual;
         let needed = if is_free { 1.0 / MIN_GAIN } else { MIN_GAIN };
-        if best.as_ref().is_none_or(|(best, _)| speed >= needed * best) {
-            best = Some((speed, config));
+        if best.as_ref().is_some_and(|(best, _)| speed < needed * best) {
+            continue;
         }
+        if size > 1 && 2 * size as usize > held_out {
+            eprintln!(
+                "elastic: note: larger micro-batches would be faster, but validation reads only \
+                 whole ones, and only {held_out} examples are held out"
+            );
+            break;
+        }
+        best = Some((speed, config));
     }
     let Some((_, config)) = best else { return };
     for lengths in input.data.lengths.iter_mut().chain(&mut input.data.held_out) {
         lengths.regroup(&config);
     }
     input.config = config;
+}
+
+/// Whether the job surely fits `args.nodes` nodes.
+pub(super) fn fits(input: &Input, options: &Options) -> bool {
+    let lengths = input.data.lengths.as_ref();
+    lengths.and_then(|it| speed(input, options, &input.config, it, input.args.nodes)).is_some()
 }
 
 /// The tokens per second on so many `nodes`. `None` unless the job surely fits their GPUs.
@@ -72,8 +88,8 @@ fn speed(
     lengths: &Lengths,
     nodes: u32,
 ) -> Option<f64> {
-    let (mut args, mut lengths) = (input.args.clone(), lengths.clone());
-    args.nodes = nodes;
+    let args = PlanArgs { nodes, ..input.args.clone() };
+    let mut lengths = lengths.clone();
     lengths.regroup(config);
     let mesh = preflight::mesh(config, nodes * args.gpus_per_node).ok()?;
     let prints_notes = false;

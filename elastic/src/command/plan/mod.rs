@@ -119,11 +119,19 @@ pub(super) fn starter(
     workers: Option<u32>,
     cluster: ClusterArgs,
 ) -> Result<config::Config> {
-    let (data, max_nodes, omitted) = (Some(data.into()), Some(max), [false, workers.is_none()]);
-    let options = Options { cluster, data, max_nodes, omitted, ..Options::default() };
+    let options = Options {
+        cluster,
+        data: Some(data.into()),
+        max_nodes: Some(max),
+        omitted: [false, workers.is_none()],
+        ..Options::default()
+    };
     let input = Input::load(arguments((model, Vec::new()), nodes, workers), &options)?;
     if input.data.lengths.is_none() {
-        bail!("the data was not read");
+        bail!("the data was not read. If its examples are short, raise training.local_batch_size");
+    }
+    if !batch::fits(&input, &options) {
+        bail!("the job may not fit them. `elastic plan` says what helps");
     }
     Ok(input.config)
 }

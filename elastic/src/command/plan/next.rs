@@ -27,7 +27,18 @@ pub(super) fn text(
     let keys = Keys(&args.overrides);
     if let Some(model) = input::model(args) {
         let data = input::data_path(keys).map_or("FILE".into(), |path| quoted(&path));
-        let others = keys.filter(|key| key != "training.dataset_path").join(" ");
+        let mut others = keys.filter(|key| key != "training.dataset_path");
+        // `elastic init` sizes the batch without the other settings.
+        if !others.is_empty() {
+            others = Keys(&others).filter(|key| !key.ends_with("_batch_size"));
+            others
+                .push(format!("--training.local_batch_size={}", config.training.local_batch_size));
+            others.push(format!(
+                "--training.global_batch_size={}",
+                config.training.global_batch_size
+            ));
+        }
+        let others = others.join(" ");
         let others =
             if others.is_empty() { others } else { format!(", in which you then set {others}") };
         let mut command = format!("elastic init --finetune {} --data {data}", quoted(model));

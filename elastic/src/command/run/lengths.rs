@@ -98,7 +98,8 @@ impl Lengths {
 
     /// Forms the micro-batches of `config` from the sampled sequences.
     pub(in crate::command) fn regroup(&mut self, config: &Config) {
-        let (batch, compaction) = (config.micro_batch_size().max(1) as usize, config.compaction());
+        let batch = config.micro_batch_size().max(1) as usize;
+        let compaction = config.compaction();
         let full = [batch, config.training.seq_len.max(1) as usize];
         // A sample that ends within a micro-batch starts over.
         let count = self.used.len().next_multiple_of(batch);

@@ -151,9 +151,26 @@ impl SpotArgs {
         self.known_gpu().is_some() || self.nodes.is_some() || self.nproc_per_node.is_some()
     }
 
-    /// Refuses machines whose GPU is not known.
+    /// The flags that name these machines to `elastic plan`, or else an example.
+    pub(super) fn plan_flags(&self) -> String {
+        if !self.names_machines() {
+            return "--instance-type g6e.xlarge --nodes 1:2".into();
+        }
+        let flags = [
+            self.instance_type.as_ref().map(|name| format!("--instance-type {name}")),
+            self.gpu.map(|gpu| format!("--gpu {}", gpu.name)),
+            self.nodes.map(|(min, max)| format!("--nodes {min}:{max}")),
+            self.nproc_per_node.map(|gpus| format!("--gpus-per-node {gpus}")),
+        ];
+        Vec::from_iter(flags.into_iter().flatten()).join(" ")
+    }
+
+    /// Refuses an impossible number of nodes, and machines whose GPU is not known.
     pub(super) fn check_machines(&self) -> Result<()> {
         self.hardware().0.check()?;
+        if let Some((min, max)) = self.nodes {
+            plan::smallest_size(&format!("{min}:{max}")).map_err(|why| anyhow!("--nodes {why}"))?;
+        }
         ensure!(
             !self.names_machines() || self.known_gpu().or_else(config::planned_gpu).is_some(),
             "this machine has no GPU: name one with --gpu or --instance-type"
@@ -172,10 +189,7 @@ impl SpotArgs {
         let sized = plan::starter([model, data], nodes, self.nproc_per_node, cluster);
         let warn = |error| {
             let why = common::error::describe(error);
-            eprintln!(
-                "elastic: warning: the batch is not sized for the GPUs ({why}): if the examples are \
-                 short, raise training.local_batch_size"
-            );
+            eprintln!("elastic: warning: the batch is not sized for the GPUs: {why}");
         };
         sized.map_err(warn).ok()
     }
@@ -317,4 +331,17 @@ fn variable_name(text: &str) -> Result<String> {
     let is_valid = text.starts_with(|c: char| c.is_ascii_uppercase())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     is_valid.then(|| text.into()).context("expected only the variable's name, as in HF_TOKEN")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_starter_needs_a_possible_number_of_nodes() {
+        let gpu = GpuModel::named("H100").ok();
+        let check =
+            |nodes| SpotArgs { nodes: Some(nodes), gpu, ..SpotArgs::default() }.check_machines();
+        assert_eq!([(0, 0), (4, 2), (1, 4)].map(|it| check(it).is_ok()), [false, false, true]);
+    }
 }
