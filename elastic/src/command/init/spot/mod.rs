@@ -181,9 +181,7 @@ impl SpotArgs {
     /// The starter's job with a batch for the GPUs that the flags name, or else for this machine's.
     /// `None` if there are none.
     pub(super) fn sized_starter(&self, model: &str, data: &str) -> Option<config::Config> {
-        if self.known_gpu().or_else(config::planned_gpu).is_none() {
-            return None;
-        }
+        self.known_gpu().or_else(config::planned_gpu)?;
         let (cluster, _) = self.hardware();
         let nodes = self.nodes.unwrap_or((1, 1)).into();
         let sized = plan::starter([model, data], nodes, self.nproc_per_node, cluster);
