@@ -18,7 +18,7 @@ SCOPE = r"(config|prepare|hub|script-export)/src/"
 SCOPE += r"|src/command/(run|plan|init|finetune|preflight|checkpoint)\b"
 LEFT_OUT = [
     r"tests\.rs$",
-    r"init/spot/|run/preemption/",  # Fleets.
+    r"init/spot/|run/machine/preemption/",  # Fleets.
     r"run/(torchrun/|watch/(command|outbox)\.rs)",  # Other programs, and retries to reach them.
 ]
 # A site prints a message, adds one to a list, or is a function that words one.

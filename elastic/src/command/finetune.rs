@@ -88,7 +88,7 @@ pub(super) fn instead_of(command: &str) -> Option<String> {
         }
         "eval" => &format!(
             "`elastic ckpt to-hf CHECKPOINT DIR` writes a model for an evaluation harness. {}",
-            super::run::validation::advice("CHECKPOINT")
+            super::run::start::validation::advice("CHECKPOINT")
         ),
         "launch" => "use `elastic accelerate launch`",
         "generate_full" => "use `elastic generate --ckpt CHECKPOINT --prompt TEXT`",

@@ -41,8 +41,7 @@ use actors::agent::Request;
 pub(crate) use common::print::{bytes, counted, fail, grouped, print, print_line};
 pub(crate) use plan::smallest_size;
 pub use run::script::run_as_worker;
-use run::torchrun;
-use run::{join_line, uncreatable};
+use run::{messages::join_line, torchrun, uncreatable};
 
 /// Runs the command line of this process.
 #[must_use]

@@ -10,8 +10,11 @@ use layouts::mesh::Mesh;
 use super::{
     checkpoint::rehearse_export,
     run::{
-        initial, preemption,
-        preview::{Preview, preview},
+        machine::preemption,
+        start::{
+            initial,
+            preview::{Preview, preview},
+        },
     },
 };
 

@@ -9,6 +9,7 @@ use std::{
 use super::{collect, root};
 
 const AGENT: &str = "actors/src/agent";
+const RUN: &str = "elastic/src/command/run";
 const PLANNER: &str = "actors/job/src/planner";
 
 #[test]
@@ -47,24 +48,42 @@ fn the_entries_of_the_agent_form_no_cycle() {
 
 #[test]
 fn the_planner_is_the_stack_that_its_documentation_lists() {
-    let overview = fs::read_to_string(root().join(PLANNER).join("mod.rs")).unwrap();
+    // Any other item of mod.rs is a re-export, which could hide a cycle.
+    check_stack(PLANNER, "planner", &["tests"], &["Effect", "Limits", "first_of"]);
+}
+
+#[test]
+fn the_parts_of_a_run_are_the_stack_that_its_documentation_lists() {
+    let top = ["args", "ending", "node", "serve", "setup", "standalone"];
+    check_stack(
+        RUN,
+        "command::run",
+        &top,
+        &["absolute", "node_folder", "uncreatable", "usage_error"],
+    );
+}
+
+/// Each entry of `folder`, which is the module `parent`, uses only the `shared` items and the
+/// entries below it in the table of mod.rs. Those at the `top` may use any.
+#[track_caller]
+fn check_stack(folder: &str, parent: &str, top: &[&str], shared: &[&str]) {
+    let overview = fs::read_to_string(root().join(folder).join("mod.rs")).unwrap();
     let rows = overview.lines().filter(|line| line.starts_with("//! |"));
     let stack = Vec::from_iter(rows.flat_map(|row| row.split('`').skip(1).step_by(2)));
     let mut unseen = BTreeSet::from_iter(&stack);
-    for (path, code) in sources(PLANNER) {
-        let path = path.strip_prefix(PLANNER).unwrap().with_extension("");
+    for (path, code) in sources(folder) {
+        let path = path.strip_prefix(folder).unwrap().with_extension("");
         let file = path.iter().next().and_then(|part| part.to_str()).unwrap();
-        if matches!(file, "mod" | "tests") {
+        if file == "mod" || top.contains(&file) {
             continue;
         }
         let at = stack.iter().position(|it| *it == file);
         let below = &stack[at.unwrap_or_else(|| panic!("mod.rs does not list {file}"))..];
         unseen.remove(&below[0]);
         let product = code.split("mod tests {").next().unwrap();
-        // Any other item of mod.rs is a re-export, which could hide a cycle.
-        let shared = ["Effect", "Limits", "first_of"];
-        for used in entries_named(product, "planner", path.iter().count()) {
-            let is_below = below.iter().chain(&shared).any(|it| *it == used);
+        let depth = path.iter().filter(|part| *part != "mod").count();
+        for used in entries_named(product, parent, depth) {
+            let is_below = below.iter().chain(shared).any(|it| *it == used);
             assert!(is_below, "{file} uses {used}, which is not below it");
         }
     }

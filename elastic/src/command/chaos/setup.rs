@@ -20,7 +20,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
     cli::ChaosArgs,
-    command::{print_line, run::preemption, uncreatable},
+    command::{print_line, run::machine::preemption, uncreatable},
     launch::{gpus, stop_signals},
 };
 

@@ -14,7 +14,8 @@ use super::{Agents, no_job, other_target, records as read_log_lines, stacks};
 use crate::{
     cli::EventsArgs,
     command::{
-        ExitError, overview, print, print_line, remote::RemoteArgs, run::recovery, timeline,
+        ExitError, overview, print, print_line, remote::RemoteArgs, run::messages::recovery,
+        timeline,
     },
 };
 

@@ -8,7 +8,7 @@ use config::Config;
 use super::{Input, Options, summary};
 use crate::{
     cli::PlanArgs,
-    command::{preflight, run::lengths::Lengths},
+    command::{preflight, run::start::lengths::Lengths},
 };
 
 /// The sizes of a micro-batch that are tried.

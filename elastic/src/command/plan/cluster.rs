@@ -14,7 +14,7 @@ use layouts::{
 use super::{InstanceType, Table, size};
 use crate::{
     cli::{PlanArgs, cloud_name, quantity},
-    command::run::lengths::Lengths,
+    command::run::start::lengths::Lengths,
 };
 
 /// The bandwidth of an unknown machine type. Fleets have no RDMA, so InfiniBand's is far too high.

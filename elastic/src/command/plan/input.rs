@@ -13,7 +13,7 @@ use tempfile::NamedTempFile;
 use super::Options;
 use crate::{
     cli::PlanArgs,
-    command::{init, preflight, run::preview::Preview},
+    command::{init, preflight, run::start::preview::Preview},
 };
 
 /// More than any cluster, and few enough to draw.

@@ -24,7 +24,7 @@ pub(super) use self::{
 use common::exit::Exit;
 
 use self::{cluster::Planned, totals::Totals};
-use super::{preflight, print, run::validation};
+use super::{preflight, print, run::start::validation};
 use crate::cli::{PlanArgs, quantity};
 
 #[derive(Args)]

@@ -26,7 +26,8 @@ pub(super) struct NoticeEstimate {
 impl NoticeEstimate {
     /// `None` unless `elastic.preemption_notice` names a cloud.
     pub(super) fn of(config: &Config, planned: &Planned) -> Option<Self> {
-        let seconds = crate::command::run::preemption::notice_length(config)?.as_secs_f64();
+        let seconds =
+            crate::command::run::machine::preemption::notice_length(config)?.as_secs_f64();
         let usable = seconds - OVERHEAD.min(seconds / 2.0);
         let nodes = planned.layout.order.len() as u32;
         let limit = (1..nodes).find_map(|taken| Some((taken, limit(planned, taken, usable)?)));

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::command::{
     counted, grouped,
-    run::{disk::RECOVERY_CHECKPOINTS, lengths::Lengths, validation},
+    run::start::{disk::RECOVERY_CHECKPOINTS, lengths::Lengths, validation},
 };
 
 /// The share of its input that `elastic data prepare` holds out by default.

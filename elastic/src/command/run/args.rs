@@ -6,7 +6,7 @@ use anyhow::Result;
 use common::{console, exit::Exit};
 use config::{Keys, schema::Device::Auto};
 
-use super::{examples, setup};
+use super::{setup, start::examples};
 use crate::{
     cli::RunArgs,
     command::{ExitError, preflight, print},

@@ -12,7 +12,10 @@ use job::{
 };
 use job_types::NodeId;
 
-use super::{closing, explosion, signals::Received};
+use super::{
+    machine::signals::Received,
+    messages::{closing, explosion},
+};
 use crate::{
     command::{fail, hold::Hold},
     launch::role,

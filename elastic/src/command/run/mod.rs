@@ -3,51 +3,28 @@
 //!
 //! [`run`] has the order. [`setup`] loads and checks the configuration, and prepares the data. Then
 //! [`standalone`] launches a group, or [`node`] sets up this node, and [`serve`] runs its agent.
+//!
+//! Those files use these parts, each of which uses only the ones below it:
+//!
+//! | Part | Job |
+//! |---|---|
+//! | `messages` | What the node prints |
+//! | `watch` | Trackers, the webhook, the checkpoint command and Prometheus |
+//! | `start` | The data, the weights and the stored job that a run starts from |
+//! | `script`, `torchrun` | Workers that run a user's script |
+//! | `machine` | This machine and this process |
 
-mod addresses;
 mod args;
-mod batch;
-mod closing;
-pub(super) mod dataset;
-pub(super) mod disk;
 mod ending;
-mod epochs;
-mod examples;
-mod explosion;
-mod fitted;
-mod fresh;
-mod frozen;
-mod gpus;
-pub(super) mod initial;
-pub(crate) mod join_line;
-pub(super) mod lengths;
-mod logs;
-mod metrics;
+pub(super) mod machine;
+pub(crate) mod messages;
 mod node;
-mod opening;
-mod options;
-mod pace;
-pub(super) mod preemption;
-pub(super) mod preview;
-mod progress;
-mod reader;
-pub(super) mod recovery;
-mod relaunch;
-mod restart;
-mod schedule;
 pub(super) mod script;
 mod serve;
 mod setup;
-mod signals;
-mod silence;
 mod standalone;
-#[cfg(test)]
-mod start_tests;
-mod summary;
-mod tensorboard;
+pub(super) mod start;
 pub(crate) mod torchrun;
-mod unfit;
-pub(super) mod validation;
 mod watch;
 
 use std::path::{Path, PathBuf};

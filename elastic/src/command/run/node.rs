@@ -1,23 +1,23 @@
 //! Sets up this node: its GPUs, its folder, its runtime and its watchers.
 
-use std::{num::NonZero, path::Path};
+use std::path::Path;
 
 use actors::agent::{Options, folder::preparing::announced};
 use anyhow::Result;
 use common::{console, exit::Exit};
 use config::{Config, Resolved};
-use tokio::runtime::Runtime;
 use transport::collective::nccl_interface;
 
 use super::{
-    batch::kept_micro_batches,
-    dataset, fresh, gpus, initial, join_line, logs, node_folder,
-    options::options,
-    relaunch,
-    restart::Restart,
+    machine::{gpus, logs, runtime, signals::Received, unfit},
+    messages::join_line,
+    node_folder,
     serve::serve,
-    signals::Received,
-    unfit, usage_error,
+    start::{
+        batch::kept_micro_batches, dataset, fresh, initial, options::options, relaunch,
+        restart::Restart,
+    },
+    usage_error,
     watch::{self, Watch},
 };
 use crate::{
@@ -44,7 +44,7 @@ pub(super) fn run(args: &RunArgs, resolved: &Resolved, data: String) -> Result<E
     let folder = node_folder(config, &options.node);
     prepare_folder(args, config, &folder)?;
 
-    let runtime = runtime()
+    let runtime = runtime::build()
         .map_err(|error| fail(Exit::Failed, &format!("cannot start the runtime: {error}")))?;
     let received = Received::default();
     let watch = Watch::start(config, &options, &folder, &received).map_err(usage_error)?;
@@ -76,7 +76,7 @@ fn check_machine(args: &RunArgs, config: &Config, options: &Options) -> Result<(
 fn prepare_start(args: &RunArgs, resolved: &Resolved, options: &Options) -> Result<()> {
     let config = &resolved.config;
     if options.founds && role().group().is_none() {
-        super::disk::check(resolved)?;
+        super::start::disk::check(resolved)?;
         watch::check_trackers(resolved)?;
     }
     if args.fresh {
@@ -88,7 +88,7 @@ fn prepare_start(args: &RunArgs, resolved: &Resolved, options: &Options) -> Resu
     if options.founds {
         let download = || {
             initial::prefetch(config, || config::Start::read(config, false))?;
-            super::fitted::check_head(resolved)?;
+            super::start::fitted::check_head(resolved)?;
             initial::replace_purged(config)
         };
         announced("downloading the weights", || Some(config.checkpoint_folder()), download)?;
@@ -130,25 +130,4 @@ fn prepare_folder(args: &RunArgs, config: &Config, folder: &Path) -> Result<(), 
         join_line::mark_given(folder).map_err(usage_error)?;
     }
     Ok(())
-}
-
-pub(super) fn runtime() -> std::io::Result<Runtime> {
-    // On a small machine a second thread costs time that steps need: they wake each other.
-    let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
-    tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(if cpus < 8 { 1 } else { 2 })
-        .thread_name("agent")
-        .enable_all()
-        .build()
-        .inspect(|runtime| drop(runtime.spawn(release_free_memory())))
-}
-
-/// Returns freed memory to the OS. glibc would keep the peak of redialing peers without a quorum.
-async fn release_free_memory() {
-    loop {
-        tokio::time::sleep(std::time::Duration::from_secs(10)).await;
-        #[cfg(target_env = "gnu")]
-        // SAFETY: malloc_trim(3) touches only free memory.
-        let _ = tokio::task::spawn_blocking(|| unsafe { nix::libc::malloc_trim(0) }).await;
-    }
 }

@@ -14,21 +14,24 @@ use common::exit::Exit;
 use job::{failure::FailureKind, state::Phase};
 
 use super::{
-    closing, dataset, ending, join_line, metrics, node_folder, preemption,
-    progress::Printer,
-    restart::Restart,
-    signals::{self, Received},
-    summary, unfit, usage_error,
-    watch::Watch,
+    ending,
+    machine::{
+        preemption,
+        runtime::NOTICES,
+        signals::{self, Received},
+        summary, unfit,
+    },
+    messages::{closing, join_line, progress::Printer},
+    node_folder,
+    start::{dataset, restart::Restart},
+    usage_error,
+    watch::{Watch, metrics},
 };
 use crate::{
     cli::RunArgs,
     command::fail,
     launch::supervisor::{self, Report},
 };
-
-/// The capacity of the agent's queue of console messages. Further ones are dropped.
-pub(super) const NOTICES: usize = 1024;
 
 /// How long an exiting node waits for the queued messages to be printed.
 const PRINT_TIMEOUT: Duration = Duration::from_secs(5);

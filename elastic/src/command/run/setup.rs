@@ -9,7 +9,11 @@ use common::{console, error::describe, exit::Exit};
 use config::{Config, Field, Resolved, driver::CPU_ADVICE, schema::Device};
 use transport::control::JoinToken;
 
-use super::{dataset, fresh, gpus, initial, unfit, usage_error};
+use super::{
+    machine::{gpus, unfit},
+    start::{dataset, fresh, initial},
+    usage_error,
+};
 use crate::{
     cli::RunArgs,
     command::{fail, hold::Hold, preflight, worker},

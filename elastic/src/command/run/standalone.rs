@@ -8,8 +8,11 @@ use config::Resolved;
 use job_types::NodeId;
 
 use super::{
-    closing, dataset, explosion, fitted, fresh, gpus, join_line, preemption, script, uncreatable,
-    unfit, usage_error, watch,
+    machine::{gpus, preemption, unfit},
+    messages::{closing, explosion, join_line},
+    script,
+    start::{dataset, fitted, fresh},
+    uncreatable, usage_error, watch,
 };
 use crate::{
     cli::RunArgs,
@@ -27,7 +30,7 @@ pub(super) fn run(args: &RunArgs, resolved: &Resolved, nodes: u32) -> Result<Exi
     let gpus = gpus::assign(args, config, &first, nodes, config.elastic.nproc_per_node)?;
     config.check_start(nodes, nodes).map_err(usage_error)?;
     dataset::check(config).map_err(|refusal| unfit::cannot_train(args, config, &first, refusal))?;
-    super::disk::check(resolved).map_err(usage_error)?;
+    super::start::disk::check(resolved).map_err(usage_error)?;
     watch::check_trackers(resolved).map_err(usage_error)?;
     let resolved = &fitted::with_weights(resolved).map_err(usage_error)?;
     let config = &resolved.config;

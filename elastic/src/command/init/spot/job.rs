@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use config::{Config, Keys, Resolved};
 
 use super::{Launcher, SpotArgs};
-use crate::command::{init::REQUIREMENTS, plan::InstanceType, run::dataset};
+use crate::command::{init::REQUIREMENTS, plan::InstanceType, run::start::dataset};
 
 #[derive(Default)]
 pub(super) struct Job {

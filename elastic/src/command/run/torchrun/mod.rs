@@ -40,7 +40,7 @@ use common::{console, exit::Exit};
 use config::Config;
 
 use self::rendezvous::Rendezvous;
-use super::preemption::on_signal;
+use super::machine::preemption::on_signal;
 use crate::{
     command::{completions, fail},
     launch::stop_signals,
@@ -77,7 +77,7 @@ fn start(args: TorchrunArgs) -> Result<Outcome> {
     }
     let min_growth = args.min_growth;
     let mut node = node::Node::new(args, &rendezvous)?;
-    super::logs::start(&node.folder)?;
+    super::machine::logs::start(&node.folder)?;
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime.worker_threads(1).enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
@@ -135,7 +135,7 @@ async fn serve(
             let _ = wish.send(Wish::LeaveBy(UNKNOWN_DEADLINE)).await;
         });
     }
-    let (notices, mut lines) = mpsc::channel(super::serve::NOTICES);
+    let (notices, mut lines) = mpsc::channel(super::machine::runtime::NOTICES);
     let (formed, last_call) = (Arc::new(AtomicBool::new(false)), rendezvous.last_call);
     let set_formed = Arc::clone(&formed);
     tokio::task::spawn_blocking(move || {

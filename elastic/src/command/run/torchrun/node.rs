@@ -24,7 +24,12 @@ use super::{
 };
 use crate::{
     cli::RunArgs,
-    command::run::{absolute, addresses::host_name, options::options, preemption, script},
+    command::run::{
+        absolute,
+        machine::{addresses::host_name, preemption},
+        script,
+        start::options::options,
+    },
 };
 
 /// Why a node is refused by a job with another identity.

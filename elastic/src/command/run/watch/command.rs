@@ -8,7 +8,10 @@ use std::{
 };
 
 use actors::agent::{
-    core::backlog::{Exit, Task, TaskResult},
+    core::{
+        backlog::{Exit, Task, TaskResult},
+        duration::format_duration as clock,
+    },
     driver::command_queue::{Client, Executor, queue},
     folder::command_position::Checkpoint,
 };
@@ -23,7 +26,7 @@ use super::{
     log_to,
     outbox::{Closer, Status, warn},
 };
-use crate::command::run::{progress::clock, signals::Received};
+use crate::command::run::machine::signals::Received;
 
 const POLL: Duration = Duration::from_millis(50);
 /// Between two lines about a command that a node's exit waits for.

@@ -12,7 +12,7 @@ use super::{
     shown::{Mark, Shown},
     tracker::{End, Entry, Point, Run, number},
 };
-use crate::command::run::tensorboard::{LOSS, VALIDATION};
+use crate::command::run::watch::{LOSS, VALIDATION};
 use crate::launch::allocation::variable;
 
 const URI: &str = "MLFLOW_TRACKING_URI";

@@ -4,6 +4,7 @@
 
 mod client;
 mod command;
+pub(super) mod metrics;
 mod mlflow;
 mod outbox;
 mod shown;
@@ -43,8 +44,11 @@ use self::{
     wandb::Wandb,
     webhook::Alerts,
 };
-use super::signals::Received;
+use super::machine::signals::Received;
 
+/// The tags of the training and the validation loss.
+pub(super) const LOSS: &str = "loss_metrics/global_avg_loss";
+pub(super) const VALIDATION: &str = "validation_metrics/loss";
 /// How long a node that exits waits for its destinations, and how long if the job has finished.
 pub(super) const FLUSH: Duration = Duration::from_secs(10);
 const LAST_FLUSH: Duration = Duration::from_secs(60);
@@ -82,7 +86,7 @@ pub(super) fn check_trackers(resolved: &Resolved) -> Result<()> {
         Ok(())
     };
     // A folder that cannot be read may hold a job.
-    let is_readable = || super::fresh::folder(config).is_ok_and(|it| it.history().is_ok());
+    let is_readable = || super::start::fresh::folder(config).is_ok_and(|it| it.history().is_ok());
     check().or_else(|error| if is_readable() { Err(error) } else { Ok(()) })
 }
 
@@ -210,7 +214,7 @@ impl Watch {
         let end = match &state.phase {
             Phase::Finished(report) => {
                 if let Some(loss) = report.validation_loss.filter(|_| this.run.is_some()) {
-                    this.log(report.step.0, vec![(super::tensorboard::VALIDATION, loss)], state);
+                    this.log(report.step.0, vec![(VALIDATION, loss)], state);
                 }
                 if state.loss_explosion().is_some() { End::Failed } else { End::Finished }
             }

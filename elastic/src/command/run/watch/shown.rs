@@ -9,7 +9,7 @@ use std::{fs, path::PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::tracker::Point;
-use crate::command::run::tensorboard::VALIDATION;
+use crate::command::run::watch::VALIDATION;
 
 /// A point's place in a run. A step's validation follows its other figures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
