@@ -148,7 +148,8 @@ def starter(bench: Bench, base: Path, chats: Path, has_lora: bool) -> Path:
     """The file of `elastic init --finetune`, with the peers' adapters, and without validation."""
     # It sizes the micro-batch for data of a usual size, with the same lengths.
     few = chats.read_text()
-    chats.write_text(few * (USUAL_CHATS // few.count("\n") + 1))
+    lengths = [len(json.loads(line)["input_ids"]) for line in few.splitlines()]
+    write_chats(chats.parent, lengths * (USUAL_CHATS // len(lengths) + 1))
     bench.run("init", bench.elastic("init", ".", f"--finetune={base}", f"--data={chats}"))
     chats.write_text(few)
     path = bench.folder / "finetune.toml"

@@ -227,7 +227,9 @@ fn the_starters_batch_suits_its_examples_and_its_gpus() {
     let longest = format!("{}\n", chats.lines().max_by_key(|line| line.len()).unwrap());
     let batch = |data: String, gpu: &str, nodes: u32| {
         let path = folder.path().join("data.jsonl");
-        std::fs::write(&path, data).unwrap();
+        // Copies of a record would be held out together.
+        let unique = |(at, line): (usize, &str)| line.replacen("[1,", &format!("[{at},"), 1) + "\n";
+        std::fs::write(&path, String::from_iter(data.lines().enumerate().map(unique))).unwrap();
         let gpu = layouts::cost::GpuModel::named(gpu).ok();
         let paths = [folder.path(), &path].map(|path| path.to_str().unwrap());
         let cluster = ClusterArgs { gpu, ..ClusterArgs::default() };
