@@ -228,7 +228,10 @@ fn the_starters_batch_suits_its_examples_and_its_gpus() {
     let batch = |data: String, gpu: &str, nodes: u32| {
         let path = folder.path().join("data.jsonl");
         // Copies of a record would be held out together.
-        let unique = |(at, line): (usize, &str)| line.replacen("[1,", &format!("[{at},"), 1) + "\n";
+        let unique = |(at, line): (usize, &str)| {
+            let bits = String::from_iter((0..13).map(|bit| format!("{},", at >> bit & 1)));
+            line.replacen(&format!("[{}", "1,".repeat(13)), &format!("[{bits}"), 1) + "\n"
+        };
         std::fs::write(&path, String::from_iter(data.lines().enumerate().map(unique))).unwrap();
         let gpu = layouts::cost::GpuModel::named(gpu).ok();
         let paths = [folder.path(), &path].map(|path| path.to_str().unwrap());
