@@ -40,7 +40,7 @@ pub(crate) use crate::exit_error::ExitError;
 use actors::agent::Request;
 pub(crate) use common::print::{bytes, counted, fail, grouped, print, print_line};
 pub(crate) use plan::smallest_size;
-pub use run::script::run_as_worker;
+pub use run::run_as_worker;
 use run::{messages::join_line, torchrun, uncreatable};
 
 /// Runs the command line of this process.

@@ -11,7 +11,8 @@
 //! | `messages` | What the node prints |
 //! | `watch` | Trackers, the webhook, the checkpoint command and Prometheus |
 //! | `start` | The data, the weights and the stored job that a run starts from |
-//! | `script`, `torchrun` | Workers that run a user's script |
+//! | `torchrun` | `elastic torchrun`, which supervises a script's own processes |
+//! | `script` | The console of a script's workers |
 //! | `machine` | This machine and this process |
 
 mod args;
@@ -19,7 +20,7 @@ mod ending;
 pub(super) mod machine;
 pub(crate) mod messages;
 mod node;
-pub(super) mod script;
+mod script;
 mod serve;
 mod setup;
 mod standalone;
@@ -27,11 +28,15 @@ pub(super) mod start;
 pub(crate) mod torchrun;
 mod watch;
 
-use std::path::{Path, PathBuf};
+use std::{
+    os::unix::process::CommandExt,
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
 
 use anyhow::{Context, Result, anyhow};
 use common::{console, exit::Exit};
-use config::Config;
+use config::{Config, python, python_module};
 use job_types::NodeId;
 
 use super::fail;
@@ -67,6 +72,19 @@ fn try_run(args: RunArgs) -> Result<Exit, Exit> {
         }
         None => node::run(&args, &resolved, given_dataset),
     }
+}
+
+/// Runs a script's worker, if an agent started this process as one. It becomes the Python
+/// interpreter, or the supervisor of `elastic torchrun`.
+#[must_use]
+pub fn run_as_worker() -> Option<ExitCode> {
+    std::env::var_os(script::CONSOLE).filter(|_| std::env::args_os().len() == 1)?;
+    if let Some(code) = torchrun::supervise() {
+        return Some(code);
+    }
+    let error = python_module("_elastic.worker").exec();
+    eprintln!("cannot start {}: {error}", python().display());
+    Some(ExitCode::FAILURE)
 }
 
 /// Prints an error in the command line or the configuration.

@@ -1,17 +1,11 @@
-//! Workers that run a user's script. The agent starts this same program, which then becomes the
-//! Python interpreter or the supervisor of `elastic torchrun`.
+//! Lets a worker that runs a user's script write to its agent's console.
 
 use std::{
     io,
-    os::{
-        fd::{AsFd, IntoRawFd, RawFd},
-        unix::process::CommandExt,
-    },
-    process::ExitCode,
+    os::fd::{AsFd, IntoRawFd, RawFd},
 };
 
 use anyhow::{Context, Result};
-use config::{python, python_module};
 
 use crate::launch::role;
 
@@ -37,16 +31,4 @@ pub(super) fn share(stream: impl AsFd) -> Result<RawFd> {
     let copy = rustix::io::fcntl_dupfd_cloexec(stream, 10).context(cannot)?;
     rustix::io::fcntl_setfd(&copy, rustix::io::FdFlags::empty()).context(cannot)?;
     Ok(copy.into_raw_fd())
-}
-
-/// Runs the worker, if an agent started this process as one.
-#[must_use]
-pub fn run_as_worker() -> Option<ExitCode> {
-    std::env::var_os(CONSOLE).filter(|_| std::env::args_os().len() == 1)?;
-    if let Some(code) = super::torchrun::supervise() {
-        return Some(code);
-    }
-    let error = python_module("_elastic.worker").exec();
-    eprintln!("cannot start {}: {error}", python().display());
-    Some(ExitCode::FAILURE)
 }
