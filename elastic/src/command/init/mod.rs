@@ -101,7 +101,9 @@ pub(super) fn finetune_file(model: &str, data: Option<&str>, sized: Option<&Conf
         Some(job) => (job.training.local_batch_size, job.training.global_batch_size),
         None => (1 + u32::from(data.is_some_and(has_short_records)), 16),
     };
+    let validated = sized.map_or(50, |job| job.validation.steps);
     let file = include_str!("finetune.toml")
+        .replace("\nsteps = 50", &format!("\nsteps = {validated}"))
         .replace("local_batch_size = 1", &format!("local_batch_size = {local}"))
         .replace("global_batch_size = 16", &format!("global_batch_size = {global}"));
     filled(&file, [FINETUNE_MODEL, model], data, literal)

@@ -20,6 +20,8 @@ const EFFICIENT_TOKENS: f64 = 8192.0;
 /// A step grows to keep its GPUs busy, but not beyond so many examples, or to fewer steps than this.
 const MAX_BATCH: u64 = 128;
 const MIN_STEPS: u64 = 300;
+/// A validation counts micro-batches, and must not grow with them beyond so many examples.
+const VALIDATED_EXAMPLES: u32 = 100;
 
 /// Gives the job the fastest batch that fits `args.nodes` nodes, and has a micro-batch for each GPU
 /// of the most nodes. Does nothing without GPUs or the examples' lengths.
@@ -27,8 +29,10 @@ pub(super) fn fit(input: &mut Input, options: &Options) {
     let (Some(lengths), Some(steps)) = (&input.data.lengths, summary::steps(&input.config)) else {
         return;
     };
-    let nodes = [input.args.nodes, options.max_nodes.unwrap_or(input.args.nodes)];
-    let gpus = nodes[1] * input.args.gpus_per_node;
+    let most = options.max_nodes.unwrap_or(input.args.nodes);
+    // With one micro-batch for each GPU, a fleet would lose half of its speed with its first node.
+    let nodes = [input.args.nodes, input.args.nodes.max(most - 1), most];
+    let gpus = most * input.args.gpus_per_node;
     let usual = u32::try_from(input.config.training.global_batch_size).unwrap_or(1);
     let examples = steps * u64::from(usual);
     let largest = ((examples / MIN_STEPS).min(MAX_BATCH) as u32).max(2 * usual - 1);
@@ -48,10 +52,10 @@ pub(super) fn fit(input: &mut Input, options: &Options) {
         if config.training.epochs.is_some() {
             config.training.steps = examples.div_ceil(batch.into());
         }
-        let [Some(_), Some(speed)] = nodes.map(|it| speed(input, options, &config, lengths, it))
-        else {
-            break;
-        };
+        let most_validated = VALIDATED_EXAMPLES.div_ceil(size).into();
+        config.validation.steps = config.validation.steps.min(most_validated);
+        let speeds = nodes.iter().map(|it| speed(input, options, &config, lengths, *it));
+        let Some(speed) = speeds.sum::<Option<f64>>() else { break };
         // A larger micro-batch takes more memory, and a larger step changes the recipe.
         let is_free = f64::from(size) * lengths.useful() <= EFFICIENT_TOKENS && batch < 2 * usual;
         let needed = if is_free { 1.0 / MIN_GAIN } else { MIN_GAIN };

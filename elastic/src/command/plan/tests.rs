@@ -225,7 +225,7 @@ fn the_starters_batch_suits_its_examples_and_its_gpus() {
     std::fs::write(folder.path().join("config.json"), llama_8b.to_string()).unwrap();
     let chats = std::fs::read_to_string(folder.path().join("chats.jsonl")).unwrap();
     let longest = format!("{}\n", chats.lines().max_by_key(|line| line.len()).unwrap());
-    let batch = |data: String, gpu: &str, nodes: u32| {
+    let batch = |data: String, gpu: &str, [nodes, gpus]: [u32; 2]| {
         let path = folder.path().join("data.jsonl");
         // Copies of a record would be held out together.
         let unique = |(at, line): (usize, &str)| {
@@ -236,19 +236,23 @@ fn the_starters_batch_suits_its_examples_and_its_gpus() {
         let gpu = layouts::cost::GpuModel::named(gpu).ok();
         let paths = [folder.path(), &path].map(|path| path.to_str().unwrap());
         let cluster = ClusterArgs { gpu, ..ClusterArgs::default() };
-        let job = starter(paths, [1, nodes], Some(1), cluster).unwrap().training;
-        (job.global_batch_size, job.local_batch_size)
+        let job = starter(paths, [1, nodes], Some(gpus), cluster).unwrap();
+        let size = job.training.local_batch_size;
+        assert!(job.validation.steps * i64::from(size) <= 112, "{}", job.validation.steps);
+        (job.training.global_batch_size, size)
     };
-    assert_eq!(batch(chats.repeat(44), "H200", 1), (16, 16));
-    assert_eq!(batch(longest.repeat(700), "H200", 1), (16, 4));
+    assert_eq!(batch(chats.repeat(44), "H200", [1, 1]), (16, 16));
+    assert_eq!(batch(longest.repeat(700), "H200", [1, 1]), (16, 4));
     // A full micro-batch must fit.
-    assert_eq!(batch(chats.repeat(44), "L4", 1), (16, 2));
+    assert_eq!(batch(chats.repeat(44), "L4", [1, 1]), (16, 2));
     // Each GPU gets a micro-batch, and the step grows only if enough steps remain.
-    assert_eq!(batch(chats.repeat(44), "H200", 8), (16, 2));
-    assert_eq!(batch(chats.repeat(440), "H200", 8), (64, 8));
-    assert_eq!(batch(chats.repeat(44), "H200", 256), (16, 1));
+    assert_eq!(batch(chats.repeat(44), "H200", [1, 8]), (16, 2));
+    assert_eq!(batch(chats.repeat(440), "H200", [1, 8]), (64, 8));
+    assert_eq!(batch(chats.repeat(44), "H200", [1, 256]), (16, 1));
+    // Three nodes of a fleet of four are still faster than two.
+    assert_eq!(batch(longest.repeat(700), "H200", [4, 1]), (16, 2));
     // Two micro-batches are held out.
-    assert_eq!(batch(chats.repeat(6), "H200", 1), (16, 2));
+    assert_eq!(batch(chats.repeat(6), "H200", [1, 1]), (16, 2));
 }
 
 /// The seconds and GB are those of docs/reference/benchmarks.md.

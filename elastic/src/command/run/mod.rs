@@ -10,7 +10,7 @@
 //! |---|---|
 //! | `messages` | What the node prints |
 //! | `watch` | Trackers, the webhook, the checkpoint command and Prometheus |
-//! | `torchrun` | `elastic torchrun`, which supervises a script's own processes |
+//! | `torchrun` | The launcher that supervises a script's own processes |
 //! | `start` | The data, the weights and the stored job that a run starts from |
 //! | `script` | The console of a script's workers |
 //! | `machine` | This machine and this process |
