@@ -219,7 +219,7 @@ def long_rows() -> list[Row]:
 
 
 def family_rows() -> list[Row]:
-    """The starter beside stock TRL. Their adapters for experts differ, so those train all weights."""
+    """The starter beside stock TRL. Experts train all weights, because their adapters differ."""
     jobs = [
         (Finetune("experts", has_lora=False), 8),
         (replace(LONG_CHATS, base="windows"), 4),
