@@ -51,6 +51,8 @@ CHANGED = (
     r"|elastic bench collectives --backends( defaults to shm,shm-copy,tcp,nccl,gloo|=shm-copy)"
     # `--print-config` no longer lists these keys. aliases.txt checks that they are still accepted.
     r"|key (job\.revision|training\.dataset_reader)( defaults to unset)?"
+    # It lists these only for a script that has reported them. defaults.toml checks that they load.
+    r"|key job\.script_(facts|fingerprint|resumed_at|sizes)( defaults to .*)?"
 )
 
 

@@ -8,13 +8,14 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use common::exit::EXIT_CODES;
-use config::{ConfigError, Context, Resolved, reference};
 use job_types::NodeId;
 
 use bench::{BenchDataArgs, CheckpointArgs, CollectivesArgs, ControlArgs, RecoveryArgs};
 pub(crate) use chaos::{ChaosArgs, DashboardArgs, ReportArgs};
 pub(crate) use finetune::FinetuneArgs;
 use prepare::PrepareArgs;
+use settings::ConfigError;
+use startup::{Context, Resolved, reference};
 
 /// Arguments of `elastic plan`.
 #[derive(Clone, Debug, Args)]
@@ -397,7 +398,7 @@ impl RunArgs {
     /// See [`Resolved::load_with`].
     pub(crate) fn load_with(
         &self,
-        on_script_failure: impl FnMut(&config::Config),
+        on_script_failure: impl FnMut(&settings::Config),
     ) -> Result<Resolved, ConfigError> {
         let context = Context {
             fresh: self.fresh,
@@ -409,8 +410,8 @@ impl RunArgs {
         Resolved::load_with(self.config.as_deref(), &self.keys(), context, on_script_failure)
     }
 
-    pub(crate) fn hardware(&self) -> config::Hardware {
-        config::Hardware::Here { nodes: self.standalone.unwrap_or(1) }
+    pub(crate) fn hardware(&self) -> startup::Hardware {
+        startup::Hardware::Here { nodes: self.standalone.unwrap_or(1) }
     }
 
     /// All that is said about keys of the configuration, as `--section.key`.
@@ -448,7 +449,7 @@ fn run_help() -> String {
 
 fn workers(text: &str) -> Result<u32, String> {
     match text {
-        "gpu" | "auto" => Ok(config::machine::gpu_count().max(1) as u32),
+        "gpu" | "auto" => Ok(startup::machine::gpu_count().max(1) as u32),
         _ => text.parse().map_err(|_| format!("{text:?} is neither a number nor `gpu`")),
     }
 }

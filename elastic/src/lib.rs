@@ -1,6 +1,6 @@
 //! The `elastic` command. It works without libtorch, so that it starts everywhere at once.
 //!
-//! Start with [`config::schema`] for what a job is, `command::line` for what can be asked, and
+//! Start with [`settings::schema`] for what a job is, `command::line` for what can be asked, and
 //! [`command`] for how it is done.
 
 mod cli;

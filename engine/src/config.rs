@@ -6,22 +6,21 @@
 use std::{borrow::Cow, path::PathBuf, time::Duration};
 
 use datasets::Compaction;
-use job_types::optimizer::{MuonOptions, ParamGroup};
 use layouts::{
     estimate::IDLE_WEIGHTS,
-    model::{Extensions, Footprint, extensions::expert_batches},
+    model::{Extensions, Footprint, expert_batches},
 };
 use serde::{Deserialize, Serialize};
+use settings::schema::{ComputePrecision, LrScheduler, Optimizer, Reshard};
 pub use trajectory::spikes::Policy as Spikes;
 pub use transport::collective::Reduction;
 
 use crate::{
     Device,
     model::{self, Boundary, Chain, MicroBatch, Shape, registry},
-    optimizer::{LossScale, Schedule, schedule},
+    optimizer::{LossScale, Schedule},
 };
 
-pub use crate::optimizer::schedule::Decay;
 pub use layouts::{
     Sharding,
     mesh::{Deal, Parallel},
@@ -36,8 +35,10 @@ pub struct Config {
     /// The model's shape, as [`registry::find`] gives it.
     pub model: Shape,
     /// The optimizer.
+    #[serde(skip)]
     pub optimizer: Optimizer,
     /// The learning rate over the steps.
+    #[serde(skip)]
     pub lr_scheduler: LrScheduler,
     /// Batches, steps and precision.
     pub training: Training,
@@ -91,8 +92,6 @@ pub struct Config {
     pub z_loss: f64,
     /// The same for the routers' logits, averaged over the layers with experts.
     pub router_z_loss: f64,
-    /// The step at which the learning rate's schedule begins. Its end stays where it is.
-    pub schedule_start: u64,
     /// The spike filter, and the detection of explosions.
     #[serde(skip)]
     pub spikes: Spikes,
@@ -101,48 +100,6 @@ pub struct Config {
     pub batch_sizes: Vec<(u64, u64)>,
     /// Steps in order, each with the weights of the mixture's datasets from then on.
     pub mixtures: Vec<(u64, Vec<f64>)>,
-}
-
-/// The optimizer, such as AdamW (arXiv 1711.05101), Adam (arXiv 1412.6980), SGD or Muon.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Optimizer {
-    /// A value of the key `optimizer.name`.
-    pub name: String,
-    /// Learning rate before the schedule's factor.
-    pub lr: f64,
-    /// Decay of the first moment.
-    pub beta1: f64,
-    /// Decay of the second moment.
-    pub beta2: f64,
-    /// Added to the root of the second moment.
-    pub eps: f64,
-    /// Weight decay, on every parameter, as torchtitan does.
-    pub weight_decay: f64,
-    /// Of SGD: the part of the last update that goes on.
-    pub momentum: f64,
-    /// Muon's settings.
-    #[serde(skip)]
-    pub muon: MuonOptions,
-    /// Parameters with their own weight decay or learning rate.
-    #[serde(skip)]
-    pub param_groups: Vec<ParamGroup>,
-}
-
-/// Warm-up, stable, decay (torchtitan's `lr_scheduler`).
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct LrScheduler {
-    /// Steps of linear warm-up.
-    pub warmup_steps: u64,
-    /// Steps that the schedule is made for; none means `training.steps`.
-    pub total_steps: Option<u64>,
-    /// Share of the steps that decays; none means all after the warm-up.
-    pub decay_ratio: Option<f64>,
-    /// The curve of the decay.
-    pub decay_type: Decay,
-    /// The factor at the end of the decay.
-    pub min_lr_factor: f64,
 }
 
 /// Batches, steps and precision.
@@ -164,7 +121,7 @@ pub struct Training {
     /// Element type of forward and backward; weights, gradients and moments
     /// are f32 always.
     #[serde(default)]
-    pub dtype: Dtype,
+    pub dtype: ComputePrecision,
     /// Which blocks compute activations again.
     #[serde(default)]
     pub activation_checkpoint: Recompute,
@@ -195,34 +152,6 @@ pub struct Parallelism {
     pub rotates_context: bool,
     /// Whether tensor-parallel ranks each see the logits of the whole vocabulary.
     pub disable_loss_parallel: bool,
-}
-
-/// torchtitan's `fsdp_reshard_after_forward`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Reshard {
-    /// Unless there is a pipeline, which would gather them for each micro-batch; the latest
-    /// 32 MB stay in any case.
-    #[default]
-    Default,
-    /// Always, and all.
-    Always,
-    /// Never.
-    Never,
-}
-
-/// Element type of forward and backward.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Dtype {
-    /// IEEE single precision.
-    #[default]
-    Float32,
-    /// bfloat16, with f32 master weights and gradients.
-    Bfloat16,
-    /// IEEE half precision, the same way, with a scaled loss
-    /// ([`LossScale`]).
-    Float16,
 }
 
 /// A configuration that nothing can run.
@@ -276,8 +205,8 @@ impl Config {
     pub(crate) fn divisor(&self, sequences: u64, scale: LossScale) -> f64 {
         let targets = sequences as f64 * self.training.seq_len as f64;
         match self.training.dtype {
-            Dtype::Float16 => targets / scale.factor(),
-            Dtype::Float32 | Dtype::Bfloat16 => targets,
+            ComputePrecision::Float16 => targets / scale.factor(),
+            ComputePrecision::Float32 | ComputePrecision::Bfloat16 => targets,
         }
     }
 
@@ -298,16 +227,10 @@ impl Config {
     }
 
     pub(crate) fn schedule(&self) -> Schedule {
-        let start = self.schedule_start;
-        let LrScheduler { warmup_steps, total_steps, decay_ratio, decay_type, min_lr_factor } =
-            self.lr_scheduler;
-        let total_steps = total_steps.unwrap_or(self.training.steps).saturating_sub(start);
-        let options =
-            schedule::Options { warmup_steps, total_steps, decay_ratio, decay_type, min_lr_factor };
-        Schedule::new(self.optimizer.lr, &options).starting_at(start)
+        Schedule::new(self.optimizer.lr, &self.lr_scheduler, self.training.steps)
     }
 
-    /// Checks every key.
+    /// Checks the batch, and the mesh against the model.
     ///
     /// # Errors
     /// The first key that breaks its rule.
@@ -317,8 +240,7 @@ impl Config {
 
     pub(crate) fn validate_for(&self, model: &Footprint) -> Result<(), Error> {
         self.training.validate()?;
-        self.optimizer.validate()?;
-        self.lr_scheduler.validate()?;
+
         let layers = model.layers as u32;
         let asked = Parallel { layers, ..self.parallelism.mesh };
         let (stages, possible) = (asked.stages(), asked.check(self.sharding));
@@ -329,21 +251,19 @@ impl Config {
     }
 }
 
-impl Dtype {
-    pub(crate) fn kind(self) -> tch::Kind {
-        match self {
-            Self::Float32 => tch::Kind::Float,
-            Self::Bfloat16 => tch::Kind::BFloat16,
-            Self::Float16 => tch::Kind::Half,
-        }
+pub(crate) fn kind_of(dtype: ComputePrecision) -> tch::Kind {
+    match dtype {
+        ComputePrecision::Float32 => tch::Kind::Float,
+        ComputePrecision::Bfloat16 => tch::Kind::BFloat16,
+        ComputePrecision::Float16 => tch::Kind::Half,
     }
 }
 
 impl Training {
+    /// The engine divides by these sizes. The table of settings has the ranges of all others.
     fn validate(&self) -> Result<(), Error> {
         let positive = "must be at least 1";
         rule(self.seq_len > 0, "training.seq_len", self.seq_len, positive)?;
-        rule(self.steps > 0, "training.steps", self.steps, positive)?;
         let (local, global) = (self.local_batch_size, self.global_batch_size);
         rule(local > 0, "training.local_batch_size", local, positive)?;
         rule(
@@ -351,73 +271,7 @@ impl Training {
             "training.global_batch_size",
             global,
             format!("must be a multiple of training.local_batch_size = {local}"),
-        )?;
-        let max_norm = self.max_norm;
-        rule(max_norm > 0.0, "training.max_norm", max_norm, "must be positive (inf: no clipping)")?;
-        match self.activation_checkpoint {
-            Recompute::Every(n) => {
-                rule(n > 0, "activation_checkpoint.selective_ac_option", n, positive)
-            }
-            Recompute::Budget(share) => {
-                let holds = (0.0..=1.0).contains(&share);
-                rule(holds, "activation_checkpoint.memory_budget", share, "must be from 0 to 1")
-            }
-            Recompute::Never | Recompute::Cheap => Ok(()),
-        }
-    }
-}
-
-impl Optimizer {
-    fn validate(&self) -> Result<(), Error> {
-        let at_least_0 = |x: f64| x.is_finite() && x >= 0.0;
-        let decay = |x: f64| (0.0..1.0).contains(&x);
-        let Self { lr, beta1, beta2, eps, weight_decay, momentum, .. } = *self;
-        rule(decay(momentum), "optimizer.momentum", momentum, "must be at least 0 and below 1")?;
-        rule(at_least_0(lr), "optimizer.lr", lr, "must be finite and not negative")?;
-        rule(decay(beta1), "optimizer.beta1", beta1, "must be at least 0 and below 1")?;
-        rule(decay(beta2), "optimizer.beta2", beta2, "must be at least 0 and below 1")?;
-        rule(eps.is_finite() && eps > 0.0, "optimizer.eps", eps, "must be positive")?;
-        let text = "must be finite and not negative";
-        rule(at_least_0(weight_decay), "optimizer.weight_decay", weight_decay, text)
-    }
-}
-
-impl LrScheduler {
-    fn validate(&self) -> Result<(), Error> {
-        let share = |x: f64| (0.0..=1.0).contains(&x);
-        let (ratio, floor) = (self.decay_ratio.unwrap_or(0.0), self.min_lr_factor);
-        rule(share(ratio), "lr_scheduler.decay_ratio", ratio, "must be from 0 to 1")?;
-        rule(share(floor), "lr_scheduler.min_lr_factor", floor, "must be from 0 to 1")?;
-        let total = self.total_steps.unwrap_or(1);
-        rule(total > 0, "lr_scheduler.total_steps", total, "must be at least 1")
-    }
-}
-
-impl Default for Optimizer {
-    fn default() -> Self {
-        Self {
-            name: "AdamW".into(),
-            lr: 8e-4,
-            beta1: 0.9,
-            beta2: 0.95,
-            eps: 1e-8,
-            weight_decay: 0.1,
-            momentum: 0.0,
-            muon: MuonOptions::default(),
-            param_groups: Vec::new(),
-        }
-    }
-}
-
-impl Default for LrScheduler {
-    fn default() -> Self {
-        Self {
-            warmup_steps: 200,
-            total_steps: None,
-            decay_ratio: None,
-            decay_type: Decay::Linear,
-            min_lr_factor: 0.0,
-        }
+        )
     }
 }
 
@@ -468,15 +322,6 @@ mod tests {
             "training.global_batch_size = 7: must be a multiple of training.local_batch_size = 2",
         );
         check(|c| c.training.seq_len = 0, "training.seq_len = 0: must be at least 1");
-        check(|c| c.optimizer.beta2 = 1.0, "optimizer.beta2 = 1: must be at least 0 and below 1");
-        check(
-            |c| c.lr_scheduler.decay_ratio = Some(1.5),
-            "lr_scheduler.decay_ratio = 1.5: must be from 0 to 1",
-        );
-        check(
-            |c| c.training.max_norm = f64::NAN,
-            "training.max_norm = NaN: must be positive (inf: no clipping)",
-        );
     }
 
     #[test]

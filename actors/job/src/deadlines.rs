@@ -4,7 +4,9 @@
 
 use std::time::Duration;
 
-use crate::{access, era::Claim, planner::Limits, timeouts::Timeouts};
+use settings::timeouts::Timeouts;
+
+use crate::{access, era::Claim, planner::Limits};
 
 /// Shortest interval of a repeated request to a bucket. GCS allows one write a second to an object.
 pub const BUCKET_INTERVAL: Duration = Duration::from_millis(1200);

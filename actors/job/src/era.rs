@@ -12,6 +12,7 @@ use std::{
 
 use job_types::{Era, Generation, Incarnation, NodeId, Step, shard::Shard};
 use serde::{Deserialize, Serialize};
+use settings::timeouts::Timeouts;
 
 use crate::{
     deadlines::Deadline,
@@ -20,7 +21,6 @@ use crate::{
     reforming,
     report::WorkerReport,
     state::{JobState, suspicion::among},
-    timeouts::Timeouts,
 };
 
 /// A sealed generation. The default stands for none.

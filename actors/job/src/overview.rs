@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use job_types::{Era, Generation, NodeId, Step};
 use layouts::mesh::Mesh;
 use serde::{Deserialize, Serialize};
+use settings::{Config, schema::DEFAULT_MAX_NODES};
 
 use crate::{
     curve::Curve,
     failure::FailureKind,
     incident::{Doing, LastStep},
     plan::Timestamp,
-    settings::DEFAULT_MAX_NODES,
     state::{JobState, Phase, Standing, preemption::StopCause},
     stored::without_layout,
     validations::{Forecast, Validations},
@@ -446,14 +446,8 @@ fn current_step(job: &JobState, last: Option<LastStep>) -> Step {
 
 /// Whether the job has diverged, and its nodes return to a checkpoint by themselves.
 fn rolls_back(job: &JobState) -> bool {
-    if job.failure().and_then(FailureKind::divergence).is_none() {
-        return false;
-    }
-    let config: serde_json::Value = serde_json::from_str(&job.spec.config).unwrap_or_default();
-    let training = &config["training"];
-    // Each rollback adds one entry to `skip_batches`.
-    let skips = training["skip_batches"].as_str().unwrap_or_default().split_terminator(',');
-    (skips.count() as u64) < training["max_rollbacks"].as_u64().unwrap_or(0)
+    job.failure().and_then(FailureKind::divergence).is_some()
+        && Config::of_job(&job.spec.config).may_roll_back()
 }
 
 /// The nodes that `max_nodes` and the global batch leave work for, and at least those that train.

@@ -9,14 +9,6 @@ pub const UNEXPLAINED: &str = "a tensor connection broke between live ranks";
 /// The kind of a [`Probe`] in `events.jsonl`.
 pub const PROBED: &str = "links_probed";
 
-/// `elastic.probe_links`
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
-    Auto,
-    Always,
-    Off,
-}
-
 /// A link between two nodes, or between the GPUs of one. Its JSON is a stable interface.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Link {

@@ -6,10 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::{plan::Timestamp, state::JobState};
 
-/// The default of `elastic.storage_timeout_s`. With 30 s steps and the default checkpoint
-/// interval, waiting this long costs half as much as the average rollback.
-pub const DEFAULT_TIMEOUT_S: f64 = 3600.0;
-
 /// The longest reason that travels in a heartbeat, in characters.
 const MAX_REASON: usize = 600;
 

@@ -6,8 +6,9 @@
 
 use job_types::Step;
 use serde::{Deserialize, Serialize};
+use settings::Config;
 
-use crate::{settings::JobSettings, state::JobState};
+use crate::state::JobState;
 
 /// Validation that takes more than this share of a job's time gets a warning.
 pub const COSTLY_SHARE: f64 = 0.2;
@@ -55,20 +56,20 @@ pub struct Forecast {
 
 impl Validations {
     /// Adds a validation that took `micros`.
-    pub fn record(&mut self, score: Score, micros: u64, job: &JobState, settings: &JobSettings) {
+    pub fn record(&mut self, score: Score, micros: u64, job: &JobState, settings: &Config) {
         let data = job.digests.map_or([0; 32], |digests| digests.dataset);
-        let bytes = data.into_iter().chain(settings.validation_scope.bytes());
+        let bytes = data.into_iter().chain(scope(settings).into_bytes());
         // It is stored, and the standard library's hash may change.
         let basis =
             bytes.fold(0_u64, |hash, byte| hash.wrapping_mul(131).wrapping_add(byte.into()));
         let newest = job.saved_step();
         let may_be_saved = |step: Step| {
             job.checkpoints.contains_key(&step)
-                || step > newest && step.0.is_multiple_of(settings.checkpoint_interval)
+                || step > newest && step.0.is_multiple_of(settings.checkpoint.interval)
         };
         self.add(score, micros, basis, self.best_saved(job), may_be_saved);
         // A job that turns `validation.enable` off must not seem to go on at this pace.
-        if settings.validation_freq > 0 {
+        if settings.validation_freq() > 0 {
             self.gap = 0;
         }
     }
@@ -174,6 +175,17 @@ impl Forecast {
     #[must_use]
     pub fn left(&self, step: Step, last: Step) -> u64 {
         self.count_left(step, last).saturating_mul(self.micros)
+    }
+}
+
+/// The settings that decide what a validation reads, besides the dataset, as text.
+fn scope(settings: &Config) -> String {
+    // A script's fingerprint begins with that of its data.
+    let script = settings.report.fingerprint.as_deref().unwrap_or_default();
+    let data = script.split(", hyperparameters").next().unwrap_or_default();
+    match u64::try_from(settings.validation.steps) {
+        Ok(steps) => format!("{data}{steps} × {}", settings.training.local_batch_size),
+        Err(_) => data.into(),
     }
 }
 

@@ -35,6 +35,7 @@ use crate::{lifeline, observer::stacks};
 
 use job::failure::FailureKind;
 pub use monitor::Monitor;
+use settings::{Config, schema::AsyncMode, timeouts::Inconsistent};
 pub use trainer::{Applied, Connector, Snapshot, Trainer, TrainerError};
 
 /// The environment variable that tells a worker which descriptor leads to its agent.
@@ -85,6 +86,23 @@ pub struct Settings {
     pub connect: Duration,
     /// How long after its lease expired a worker of `elastic torchrun` stops its script (GEN-2).
     pub fence: Duration,
+}
+
+impl Settings {
+    /// Those of a worker with these digests, in a job with this configuration.
+    pub fn new(config: &Config, digests: Digests) -> Result<Self, Inconsistent> {
+        let timeouts = config.timeouts()?;
+        Ok(Self {
+            digests,
+            checkpoint_interval: config.checkpoint.interval,
+            checkpoint_first: config.checkpoint.enable_first_step_checkpoint,
+            checkpoint_async: config.checkpoint.async_mode != AsyncMode::Disabled,
+            validation_freq: config.validation_freq(),
+            step: timeouts.step,
+            connect: timeouts.connect,
+            fence: timeouts.fence,
+        })
+    }
 }
 
 /// Makes the trainer, on the device thread.

@@ -34,8 +34,9 @@ pub struct Options {
 /// What a rank does next.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// Replaces the engine with one that has no state.
-    Create(Box<Config>, Options),
+    /// Replaces the engine with one that has no state. The settings carry its optimizer and its
+    /// schedule, which the engine's JSON lacks.
+    Create(Box<Config>, Box<settings::Config>, Options),
     /// Sets `parallelism.enable_async_tensor_parallel` for the engines that are created later.
     AsyncTensorParallel(bool),
     /// Connects to a generation, given its number and its members' addresses, and enters it.

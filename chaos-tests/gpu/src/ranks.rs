@@ -113,7 +113,9 @@ impl Ranks {
     pub fn begin(&mut self, config: &Config, options: Options, members: usize) {
         self.members = self.sockets.len();
         let config = Config { extensions: self.extensions.clone(), ..config.clone() };
-        self.run(&Request::Create(Box::new(config), options));
+        let Config { optimizer, lr_scheduler, .. } = config.clone();
+        let settings = settings::Config { optimizer, lr_scheduler, ..Default::default() };
+        self.run(&Request::Create(Box::new(config), Box::new(settings), options));
         self.join(members);
         self.run(&Request::Initialize);
     }

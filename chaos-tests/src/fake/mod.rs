@@ -29,7 +29,6 @@ use std::{
 use actors::worker::{
     Applied, Connector, Factory, Monitor, Settings, Snapshot, Start, Trainer, TrainerError,
 };
-use config::{Config, schema::AsyncMode};
 use job::{failure::FailureKind, report::Digests};
 use job_types::{
     Step, Token, codec,
@@ -51,6 +50,7 @@ pub use arithmetic::State;
 use arithmetic::{Sum, hash};
 pub use background::{CONNECT_FAILS, CONNECT_GATE};
 pub use loader::BUG;
+use settings::{Config, schema::AsyncMode};
 pub use traps::{HANG, PANIC, Point, TRAPS};
 
 /// Environment variable with a file that holds the time of a micro-batch in

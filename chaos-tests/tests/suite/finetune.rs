@@ -380,7 +380,8 @@ fn a_job_of_reader_8_keeps_its_examples_on_a_new_node() {
 fn a_new_job_fits_its_defaults_and_a_restart_keeps_them() {
     let user = User::new(2000);
     let recorded = || {
-        let job = config::Config::recorded(&user.run.folder().join("outputs/checkpoint")).unwrap();
+        let job =
+            startup::earlier::recorded_job(&user.run.folder().join("outputs/checkpoint")).unwrap();
         (job.lr_scheduler.warmup_steps, job.validation.steps, job.validation.freq)
     };
     let line = format!("{PRETRAIN} --validation.enable --training.local_batch_size=1");

@@ -303,8 +303,8 @@ fn stored_configurations_load_and_defaults_are_unchanged() {
         ". 27db1be 2e5bf5e 987d6b15 f358a09f f820014b 19da8548 7d581d30 0844922c fb0798fe";
     for release in releases.split(' ') {
         let file = fixture(release).join("defaults.toml");
-        let loaded = config::Config::load(Some(&file), &[]).unwrap();
-        assert_eq!(loaded, config::Config::default(), "{release}");
+        let loaded = startup::load(Some(&file), &[]).unwrap();
+        assert_eq!(loaded, settings::Config::default(), "{release}");
     }
 }
 

@@ -250,8 +250,8 @@ fn an_export_after_plain_records_has_no_template_and_a_restart_needs_no_starting
     // A model's own template is kept, but was not trained.
     fs::write(user.0.join("later/chat_template.jinja"), "{{ messages[0].content }}").unwrap();
     run("lora.r=4 model.pretrained=./later job.dump_folder=first");
-    let recorded = config::Config::recorded(&user.0.join("first/checkpoint")).unwrap();
-    assert_eq!(recorded.sft.prompt_style, config::schema::PromptStyle::Plain);
+    let recorded = startup::earlier::recorded_job(&user.0.join("first/checkpoint")).unwrap();
+    assert_eq!(recorded.sft.prompt_style, settings::schema::PromptStyle::Plain);
     assert!(user.0.join("first/checkpoint/adapter-2/chat_template.jinja").exists());
     let adapter = "checkpoint.initial_load_path=first/checkpoint/adapter-2";
     let keys = "lora.r=4 model.vocab_size=260 model.hf_assets_path=. job.dump_folder=job";

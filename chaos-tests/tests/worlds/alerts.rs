@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use actors::agent::core::stall::Change;
-use job::timeouts::Timeouts;
 use layouts::Sharding;
+use settings::timeouts::Timeouts;
 use world::{Random, Seen, Settings, World};
 
 use crate::{

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use job::timeouts::Timeouts;
 use layouts::{Sharding, mesh::Parallel};
+use settings::timeouts::Timeouts;
 use world::{Cut, Micros, Process, Random, Settings, World, nodes};
 
 use crate::{

@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use job::{activity::Phase, timeouts::Timeouts};
+use job::activity::Phase;
+use settings::timeouts::Timeouts;
 use world::{Micros, Random, Settings, World};
 
 use crate::{BUDGET, Scenario, invariants, layout};

@@ -56,7 +56,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::timeouts::Timeouts;
 use world::{Micros, Random, Seen, Settings, World};
 
 use ::layouts::{Sharding, mesh::Parallel};
@@ -64,6 +63,7 @@ use chronicle::Chronicle;
 use faults::Faults;
 use invariants::Excuse;
 use lost_steps::LostSteps;
+use settings::timeouts::Timeouts;
 
 /// Worlds that once showed a mistake. 108: the group forgot an old checkpoint, which the
 /// folder kept because the newest was damaged, and began anew with initial weights. 109: a

@@ -3,8 +3,8 @@
 
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
-use job::timeouts::Timeouts;
 use layouts::Sharding;
+use settings::timeouts::Timeouts;
 use world::{Inheritance, Micros, Random, Settings, World};
 
 use crate::{

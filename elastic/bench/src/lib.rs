@@ -30,12 +30,13 @@ pub use collectives::args::CollectivesArgs;
 pub use collectives::collectives;
 use common::print::{fail, print};
 use common::{error::describe, exit::Exit, process::die_with_launcher, scratch::Scratch};
-use config::{Config, Resolved};
 pub use control::control;
 pub use data::data;
 use figures::{Figures, quiet_steps};
 use record::Record;
 use round::{Kind, PATIENCE, Sample};
+use settings::Config;
+use startup::Resolved;
 
 pub use checkpoint::checkpoint;
 pub use silent::SilentArgs;

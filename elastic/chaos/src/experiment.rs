@@ -8,8 +8,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::{timeouts::Timeouts, vocabulary::Event};
+use job::vocabulary::Event;
 use serde::Serialize;
+use settings::timeouts::Timeouts;
 
 use crate::{
     Check, Injected, Scenario, Verdict, checks, goodput, injector::Injector, local_job::LocalJob,

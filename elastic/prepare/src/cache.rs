@@ -6,9 +6,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use config::{Config, dataset::cache_folder};
 use datasets::{Split, TokenFile};
 use hub::tokenizer::Tokenizer;
+use settings::Config;
+use startup::dataset::cache_folder;
 
 use super::{
     Error, Reader, Recipe, SHARD_TOKENS, build,

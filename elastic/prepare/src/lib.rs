@@ -143,7 +143,7 @@ fn write(args: &PrepareArgs) -> Result<Dataset, Error> {
     for name in names.filter(|name| hub::datasets::is_bare_name(name)) {
         note(&format!("{name} is no local path, so it is read as {}{name}", hub::datasets::PREFIX));
     }
-    let config = config::Config::default();
+    let config = settings::Config::default();
     let local = |path: &std::path::PathBuf| match path.to_str() {
         Some(text) => script::local_path(text, &config),
         None => Ok(path.clone()),

@@ -6,8 +6,8 @@
 
 use std::path::{Path, PathBuf};
 
-use config::Config;
 use datasets::mixture;
+use settings::Config;
 
 const PREPARED: &str = "prepared";
 

@@ -3,18 +3,15 @@
 
 use std::path::{Path, PathBuf};
 
+use chat::{ALPACA, Prompter};
 use clap::Args;
 use common::{exit::Exit, print::print_line};
-use config::{
-    Config,
-    chat::{ALPACA, Prompter},
-    dataset::cache_folder,
-    schema::PromptStyle,
-};
 use datasets::{Split, TokenFile};
 use hub::tokenizer::Tokenizer;
 use serde::Serialize;
 use serde_json::json;
+use settings::{Config, schema::PromptStyle};
+use startup::dataset::cache_folder;
 
 use super::{
     Error, Reader, cache,
@@ -131,7 +128,7 @@ fn prepare(args: &ScriptArgs) -> Result<Prepared, Error> {
 
 /// The local path of `data`. A dataset on the Hugging Face Hub is downloaded first.
 pub(crate) fn local_path(data: &str, config: &Config) -> Result<PathBuf, Error> {
-    let path = config::import::data_path(data);
+    let path = startup::import::data_path(data);
     let path = Path::new(&path);
     if !hub::datasets::is_path(path) {
         return Ok(path.to_owned());

@@ -10,13 +10,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use config::{Config, dataset::cache_folder};
 use datasets::{
     Folder, Split,
     manifest::{MANIFEST_FILE, Manifest},
 };
 use job_types::tokens::{DATASET_FILE, Dataset, TOKENIZER_FILE};
+use settings::Config;
 use sha2::{Digest, Sha256};
+use startup::dataset::cache_folder;
 
 use super::{Error, journal::JOURNAL_FILE, note};
 

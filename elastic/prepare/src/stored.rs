@@ -2,8 +2,8 @@
 //! it, not even where it is wrong, because those jobs must resume on the same tokens.
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use chat::{Example, Instruction, message};
 use common::error::describe;
-use config::chat::{Example, Instruction, message};
 use minijinja::value::{Serde, Value, ValueKind};
 use serde_json::Value as Json;
 

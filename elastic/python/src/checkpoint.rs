@@ -135,7 +135,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         }
         // An early stop still holds, unless the script has asked to continue from this very step.
         if optional(STOPPED)?.and_then(count) == Some(self.config.training.steps)
-            && progress.step.0 != self.config.job.script_resumed_at
+            && progress.step.0 != self.config.report.resumed_at
         {
             progress.stop = Some(optional(EXITED)?.map_or(Stop::Return, |_| Stop::Exit));
         }

@@ -93,8 +93,7 @@ pub(crate) fn untrained_tokens(
 #[pyfunction]
 pub(crate) fn token_indices(text: &str, vocab_size: usize) -> PyResult<Vec<usize>> {
     let mut lora = Default::default();
-    layouts::model::extensions::set_lora_tokens(&mut lora, text, vocab_size)
-        .map_err(PyValueError::new_err)?;
+    layouts::model::set_lora_tokens(&mut lora, text, vocab_size).map_err(PyValueError::new_err)?;
     Ok(lora.tokens)
 }
 

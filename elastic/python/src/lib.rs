@@ -35,12 +35,12 @@ use std::{
 
 use actors::worker::{Factory, Settings, Start, Trainer};
 use common::error::describe;
-use config::Config;
 use parking_lot::Mutex;
 use pyo3::{exceptions::PyValueError, prelude::*};
 use script_export::Description;
 
 use replica::{Calls, Replica};
+use settings::Config;
 
 /// A worker that runs in the background, and sends heartbeats while the script starts.
 #[pyclass(frozen)]
@@ -110,7 +110,7 @@ impl Solo {
     #[new]
     fn new(keys: Vec<String>) -> PyResult<Self> {
         let config =
-            Config::load(None, &keys).map_err(|error| PyValueError::new_err(error.to_string()))?;
+            startup::load(None, &keys).map_err(|error| PyValueError::new_err(error.to_string()))?;
         let (proxy, calls) = Replica::new();
         let thread = std::thread::Builder::new().spawn(|| start::train_alone(proxy, config))?;
         Ok(Self(Some((Mutex::new(calls), thread))))
@@ -174,8 +174,8 @@ fn nccl_defaults() -> Vec<(&'static str, &'static str)> {
 /// For a process whose torch sees no GPU: fails if the driver does.
 #[pyfunction]
 fn check_no_gpu() -> PyResult<()> {
-    use config::driver::{CPU_ADVICE, version_advice};
-    if !config::machine::has_gpu() {
+    use startup::machine::driver::{CPU_ADVICE, version_advice};
+    if !startup::machine::has_gpu() {
         return Ok(());
     }
     let advice = version_advice();

@@ -4,10 +4,6 @@
 use std::time::{Duration, Instant};
 
 use common::error::describe;
-use config::{
-    Config,
-    schema::{Reduction, Stragglers},
-};
 use job::{failure::FailureKind, report::SCRIPT_FAILED};
 use job_types::{
     NodeId,
@@ -15,6 +11,10 @@ use job_types::{
     shard::Source,
 };
 use layouts::stragglers::Workload;
+use settings::{
+    Config,
+    schema::{Reduction, Stragglers},
+};
 use shards::{
     Checked, Cluster,
     policy::{Context, Protection, Rank, Status},
@@ -98,12 +98,17 @@ impl<S: Strategy> Rank for ScriptTrainer<S> {
 impl<S: Strategy> ScriptTrainer<S> {
     /// Exchanges the ranks' nodes and memory, places the peer copies, and connects the strategy.
     pub(crate) fn meet(&mut self, comm: &mut dyn Communicator, deadline: Instant) -> Result<()> {
-        let bytes_after_nccl = self.free_gpu_memory.map(|free| self.config.beside_nccl(free));
+        let bytes_after_nccl =
+            self.free_gpu_memory.map(|free| startup::machine::beside_nccl(&self.config, free));
         let name = NodeId::new(self.node.clone()).map_err(fatal)?;
-        let own = self.config.worker_node(name, bytes_after_nccl);
+        let own = startup::machine::worker_node(&self.config, name, bytes_after_nccl);
         let ranks = all_gather(comm, &own, deadline).map_err(failed)?;
-        let plan =
-            self.config.rank_plan((self.mesh, self.shares.total()), (&ranks, None), self.rank);
+        let plan = startup::machine::rank_plan(
+            &self.config,
+            (self.mesh, self.shares.total()),
+            (&ranks, None),
+            self.rank,
+        );
         let host = plan.map_err(describe).map_err(fatal)?.host;
         let detects = self.config.elastic.stragglers != Stragglers::Off;
         let cluster = Cluster::introduce(comm, (self.mesh, &host), &self.peers, detects, deadline);

@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use actors::worker::{Applied, Trainer};
-use config::Config;
 use job_types::{Era, Generation, JobId, Token, finish::FinalDigests};
+use settings::Config;
 use shards::policy::Context;
 use transport::collective::Solo;
 

@@ -2,7 +2,7 @@
 
 use actors::worker::{Settings, Start, Trainer};
 use common::error::describe;
-use config::Config;
+use settings::Config;
 use shards::Buffer;
 use transport::collective::Dtype;
 

@@ -109,7 +109,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         }
         self.note_stop();
         let (memory, memory_total) =
-            gpu_memory.unwrap_or_else(|| (config::machine::most_used(), self.host_memory));
+            gpu_memory.unwrap_or_else(|| (startup::machine::most_used(), self.host_memory));
         self.spare_memory = memory_total.saturating_sub(memory);
         Ok(Applied {
             step,

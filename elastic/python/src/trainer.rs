@@ -7,8 +7,6 @@ use std::{path::Path, sync::Arc, time::Instant};
 use actors::worker::{
     Applied, Connector, Monitor, Settings, Snapshot, Start, Trainer, TrainerError,
 };
-use common::error::describe;
-use config::Config;
 use job::{
     failure::FailureKind,
     gpu_reports::KernelCheck,
@@ -30,6 +28,7 @@ use layouts::{
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use settings::Config;
 use sha2::{Digest, Sha256};
 use shards::{
     Buffer, Checked,
@@ -166,7 +165,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             checked: Checked::default(),
             final_checksums: None,
             partial_hash: PartialHash::default(),
-            peers: config.peer_policy(),
+            peers: startup::machine::peer_policy(&config),
             spare_memory: 0,
             parallel: Parallel::default(),
             warned_of_nondeterminism: false,
@@ -192,7 +191,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             ledger: None,
             staging: None,
             next_comm: Arc::default(),
-            host_memory: config::machine::memory().unwrap_or(0),
+            host_memory: startup::machine::memory().unwrap_or(0),
             mesh: Mesh::SOLO,
         })
     }
@@ -210,7 +209,8 @@ impl<S: Strategy> ScriptTrainer<S> {
         self.data_identity = self.replica.data_identity().map_err(explain)?;
         // The configuration identifies the dataset, by its fingerprint.
         let digests = Digests { dataset: [0; 32], arithmetic: Sha256::digest(canary).into() };
-        let mut settings = self.config.worker_settings(digests).map_err(describe)?;
+        let mut settings =
+            Settings::new(&self.config, digests).map_err(|error| error.to_string())?;
         if self.body.exists {
             // The loop body takes the place of validation, so it does not count as step time.
             settings.validation_freq = 1;
@@ -375,7 +375,8 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         if self.sizes.gpu.is_some() && self.free_gpu_memory.is_none() {
             return None;
         }
-        self.config.profile(
+        startup::machine::profile(
+            &self.config,
             job_types::NodeId::new(self.node.clone()).ok()?,
             self.free_gpu_memory,
             None,

@@ -14,10 +14,10 @@ CLASSES = {"speed", "harmless", "chosen", "stored", "guess", "relay"}
 GUESSES = 38
 
 # The paths below elastic/ that are scanned, and those among them that are not.
-SCOPE = r"(config|prepare|hub|script-export)/src/"
+SCOPE = r"(\.\./engine/settings|startup|chat|prepare|hub|script-export)/src/"
 SCOPE += r"|src/command/(run|plan|init|finetune|preflight|checkpoint)\b"
 LEFT_OUT = [
-    r"tests\.rs$",
+    r"tests(/.*)?\.rs$",
     r"init/spot/|run/machine/preemption/",  # Fleets.
     r"run/(torchrun/|watch/(command|outbox)\.rs)",  # Other programs, and retries to reach them.
 ]
@@ -51,6 +51,7 @@ def source(path: Path) -> str:
 def sources() -> dict[str, str]:
     root = ROOT / "elastic"
     paths = {str(path.relative_to(root)): path for path in sorted(root.rglob("*.rs"))}
+    paths |= {f"../{it.relative_to(ROOT)}": it for it in (ROOT / "engine/settings").rglob("*.rs")}
     names = [it for it in paths if re.match(SCOPE, it) and not re.search("|".join(LEFT_OUT), it)]
     scripts = {str(path.relative_to(root)): path for path in (root / PACKAGE).rglob("*.py")}
     code = {name: source(paths[name]) for name in names}

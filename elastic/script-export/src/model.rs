@@ -4,7 +4,6 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use common::{console, error::describe};
-use config::{chat, model_json::set_dtype};
 use dcp::{
     Checkpoint,
     convert::{self, Progress, Report, Source, to_safetensors_folder},
@@ -16,6 +15,7 @@ use hub::{
     published::{self, Model},
 };
 use serde_json::json;
+use startup::model::config_json::set_dtype;
 
 use super::{
     Adapter, Description, LACKS_TOKENS, Target, adapter::ADAPTER_WEIGHTS, source::given_files,

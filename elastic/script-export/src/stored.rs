@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use config::Config;
 use dcp::Checkpoint;
 use hub::saved::is_model_key;
 use serde_json::json;
+use settings::Config;
 
 use super::{Adapter, Description};
 

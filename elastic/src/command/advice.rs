@@ -1,7 +1,8 @@
 //! Advice for a command line that does not parse.
 
 use clap::error::ErrorKind;
-use config::{Key, Resolved, applies_to_scripts, schema::KEYS, split_arguments};
+use settings::{Key, schema::KEYS, split_arguments};
+use startup::{Resolved, applies_to_scripts};
 
 use super::{command_line, join_line};
 use crate::cli::torchrun::translate;
@@ -71,7 +72,7 @@ fn equivalent(flag: &str, usable: fn(&Key) -> bool) -> Option<String> {
         }
         "--num-nodes" | "--num-machines" => "use --nodes MIN:MAX",
         "--main-process-ip" | "--main-process-port" => "use --join HOST:PORT",
-        "--module" => config::import::RECIPE_ADVICE,
+        "--module" => startup::import::RECIPE_ADVICE,
         "-m" => {
             "in place of `-m torchtitan.train`, give only its arguments, such as \
                  --job.config_file FILE. For `-m litgpt`, use `elastic pretrain` or `elastic \

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use clap::{Arg, Command};
 use clap_complete::Shell;
 use common::exit::Exit;
-use config::{Key, schema::KEYS, value::Kind};
+use settings::{Key, schema::KEYS, value::Kind};
 
 use super::{command_line, print};
 

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use common::exit::Exit;
-use config::import::import;
+use startup::import::import;
 
 use super::print;
 use crate::cli::ConfigCommand;

@@ -15,13 +15,14 @@ use std::{
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
 use common::error::describe;
-use config::{Config, python, query};
 use serde::{Deserialize, Serialize};
 use transport::collective::Gpu;
 
 pub(super) use machine::shared_memory;
 
 use common::exit::Exit;
+use settings::Config;
+use startup::{machine::query, python};
 
 use super::{
     ExitError, bytes, counted, fail, print,
@@ -93,7 +94,8 @@ pub(super) fn run(args: &DoctorArgs) -> Result<Exit, ExitError> {
     if args.cluster.cluster {
         return cluster::run(args);
     }
-    let config = Config::load(args.config.as_deref(), &args.overrides).map_err(ExitError::usage)?;
+    let config =
+        startup::load(args.config.as_deref(), &args.overrides).map_err(ExitError::usage)?;
     // If no job is given and the built-in engine is missing, check only what scripts need.
     let is_script = config.is_script() || args.config.is_none() && check_engine(&config).is_err();
     Ok(exit(&check_machine(&config, is_script, Some(args.listen))))
@@ -153,7 +155,7 @@ fn ask(program: impl AsRef<Path>, arguments: &[&str]) -> Result<[String; 2]> {
 fn ask_engine(config: &Config, command: &str) -> Result<[String; 2]> {
     let mut config = config.clone();
     config.job.script = None;
-    let worker = config.worker_program()?;
+    let worker = startup::machine::worker_program(&config)?;
     ask(&worker, &[command]).with_context(|| worker.display().to_string())
 }
 

@@ -17,8 +17,8 @@ pub(super) fn run(arguments: &[String]) -> Exit {
         Ok(None) => return worker::exec(&["generate"], arguments),
         Err(error) => return fail(Exit::Failed, &error),
     };
-    let mut python = config::python_module("_elastic.generate");
+    let mut python = startup::python_module("_elastic.generate");
     let error = python.arg(action).arg(path).args(arguments).exec();
     let advice = "this model needs transformers, and the Python package elastic-train";
-    fail(Exit::Failed, &format!("cannot start {}: {error}: {advice}", config::python().display()))
+    fail(Exit::Failed, &format!("cannot start {}: {error}: {advice}", startup::python().display()))
 }

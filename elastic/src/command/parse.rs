@@ -9,7 +9,8 @@ use clap::{
     parser::ValueSource,
 };
 use common::{error::describe, exit::Exit};
-use config::{Keys, fold_arguments, home::expand_home, split_arguments, value::Value};
+use settings::{Keys, split_arguments, value::Value};
+use startup::{fold_arguments, home::expand_home};
 
 use super::{
     advice, fail, finetune, help, init,
@@ -62,7 +63,7 @@ pub(super) fn parse(
     if name == "init"
         && let Some(Value::Text(file)) = Keys(&keys).get("job.config_file")
     {
-        let advice = config::import::torchtitan_advice(&file);
+        let advice = startup::import::torchtitan_advice(&file);
         return Err(refuse(format!(
             "a fleet needs a job file of elastic: {advice}, and pass --job job.toml"
         )));

@@ -4,8 +4,9 @@
 //! that breaks one of these must stay readable, so that a restart can correct it.
 
 use anyhow::{Context, Result, bail};
-use config::{Config, Resolved, Start};
 use layouts::mesh::Mesh;
+use settings::Config;
+use startup::{Resolved, Start};
 
 use super::{
     checkpoint::rehearse_export,
@@ -28,9 +29,9 @@ pub(super) fn check(resolved: &Resolved) -> Result<()> {
         return Ok(());
     }
     check_min_nodes(config)?;
-    if let Some(float8) = config.extensions()?.float8 {
+    if let Some(float8) = startup::model::extensions(config)?.float8 {
         let degree = config.parallelism.tensor_parallel_degree as usize;
-        layouts::model::extensions::check_float8_shards(&float8, &config.outline()?, degree)
+        layouts::model::check_float8_shards(&float8, &config.outline()?, degree)
             .map_err(anyhow::Error::msg)?;
     }
     // A restarted LoRA job may omit the keys of its frozen weights: take them from the stored job.

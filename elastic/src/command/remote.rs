@@ -15,8 +15,8 @@ use actors::agent::{
 };
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use config::Config;
 use dcp::{Dir, Folder};
+use settings::Config;
 use tokio::runtime::{Builder, Runtime};
 use transport::control::{JoinToken, probe};
 
@@ -72,7 +72,7 @@ pub(super) enum Absence {
 
 impl RemoteArgs {
     /// The flags that an argument stands for, if it is a job's TOML file or one of its folders.
-    pub(super) fn for_argument(word: &str) -> Result<Option<Vec<String>>, config::ConfigError> {
+    pub(super) fn for_argument(word: &str) -> Result<Option<Vec<String>>, settings::ConfigError> {
         let path = Path::new(word);
         if word.starts_with('-') {
             return Ok(None);
@@ -88,8 +88,8 @@ impl RemoteArgs {
     }
 
     /// The flags that name the job of a TOML file.
-    fn for_file(file: &Path) -> Result<Vec<String>, config::ConfigError> {
-        let job = config::Resolved::unchecked_file(file)?;
+    fn for_file(file: &Path) -> Result<Vec<String>, settings::ConfigError> {
+        let job = startup::Resolved::unchecked_file(file)?;
         let mut flags = vec![format!("--dump-folder={}", job.job.dump_folder)];
         if job.checkpoint.folder != Config::default().checkpoint.folder {
             flags.push(format!("--checkpoint-folder={}", job.checkpoint_folder().display()));

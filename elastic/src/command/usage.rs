@@ -2,12 +2,12 @@
 
 use std::{fs, path::Path};
 
-use config::Config;
 use job::{
     overview::Condition,
     state::{JobState, Standby, Standing},
 };
 use job_types::NodeId;
+use settings::Config;
 
 use super::counted;
 
@@ -24,12 +24,6 @@ pub(super) fn record_gpus(folder: &Path, gpus: usize) {
 /// What a job's rate of tokens counts. A fine-tuning job leaves out its prompts by default.
 pub(super) fn rate_unit(config: &Config) -> &'static str {
     if config.sft.enable && config.sft.mask_prompt { "tok/s (responses)" } else { "tok/s" }
-}
-
-/// The steps that train on each rollout, or 0 if the job generates no samples.
-pub(super) fn rollout_steps(config: &Config) -> u32 {
-    let json = serde_json::to_string(config).unwrap_or_default();
-    job::settings::JobSettings::parse(&json).rollout_steps
 }
 
 /// The note for a machine with more GPUs than workers.

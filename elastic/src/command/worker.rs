@@ -35,7 +35,7 @@ fn ask_package() -> Result<Option<String>, String> {
 }
 
 /// [`prepare_engine`], if `config` trains with the built-in engine.
-pub(super) fn check_engine(config: &config::Config) -> Result<Option<String>> {
+pub(super) fn check_engine(config: &settings::Config) -> Result<Option<String>> {
     let is_built_in = !config.is_script() && config.elastic.worker_bin.is_none();
     if is_built_in { prepare_engine() } else { Ok(None) }
 }

@@ -5,7 +5,8 @@ use std::{fs, net::IpAddr, path::Path};
 
 use actors::agent::Script;
 use anyhow::{Result, bail, ensure};
-use config::{Config, Origin, Resolved};
+use settings::{Config, Origin};
+use startup::Resolved;
 
 use super::{hints::Hint, role, slurm};
 use crate::cli::RunArgs;

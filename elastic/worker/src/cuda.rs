@@ -2,9 +2,10 @@
 
 use std::process::ExitCode;
 
-use config::{Config, machine, schema};
 use engine::{Device, catch_out_of_memory};
 use job::gpu_reports::{KernelCheck, Verdict};
+use settings::{Config, schema};
+use startup::machine;
 use transport::collective::{Gpu, Libraries, NCCL_ENVIRONMENT, nccl_defaults};
 
 /// With fixed segments, long sequences fragment libtorch's cache until a job that fits fails.
@@ -61,7 +62,7 @@ fn usable_gpus() -> Result<usize, String> {
     match engine::gpus() {
         0 => Err(format!(
             "the NVIDIA driver sees a GPU, but libtorch does not; {}",
-            config::driver::version_advice()
+            startup::machine::driver::version_advice()
         )),
         gpus => Ok(gpus),
     }

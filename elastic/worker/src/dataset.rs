@@ -3,11 +3,9 @@
 use std::path::Path;
 
 use anyhow::{Result, anyhow};
-use config::{
-    Config,
-    dataset::{cache_folder, explain},
-};
 use datasets::{Cache, Corpus};
+use settings::Config;
+use startup::dataset::{cache_folder, explain};
 
 /// Checks the token files that a configuration needs.
 ///

@@ -5,11 +5,11 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Args;
 use common::error::describe;
-use config::Config;
 use engine::model::registry;
 use layouts::model::Footprint;
+use settings::Config;
 
-use crate::settings::shape;
+use crate::engine_config::shape;
 
 /// Arguments of `describe`.
 #[derive(Clone, Debug, Args)]

@@ -7,20 +7,20 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail};
+use chat::{Prompter, Stop};
 use clap::Args;
 use common::error::describe;
-use config::{
-    Config, Context, Resolved,
-    chat::{Prompter, Stop},
-    schema::{MaskType, PromptStyle},
-    weights::with_imported,
-};
 use dcp::{Checkpoint, convert::Source};
 use engine::{Engine, config::Parallelism};
 use hub::{merged::VOCABULARY, saved::Saved, tokenizer::Tokenizer, weights};
 use job_types::tokens::TOKENIZER_FILE;
+use settings::{
+    Config,
+    schema::{MaskType, PromptStyle},
+};
+use startup::{Context, Resolved, model::weights::with_imported};
 
-use crate::settings::{engine_config, shape};
+use crate::engine_config::{engine_config, shape};
 
 /// The most tokens that a fine-tuned model sees at once.
 const MAX_CONTEXT: usize = 1 << 17;
@@ -81,7 +81,7 @@ fn generate(arguments: &Arguments) -> Result<String> {
     let (Saved::Model(named) | Saved::Checkpoint(named)) = saved;
     let checkpoint = named.canonicalize().unwrap_or_else(|_| named.clone());
     let job = checkpoint.parent().unwrap_or(&checkpoint);
-    let recorded = Config::recorded(job).filter(|_| arguments.config.is_none());
+    let recorded = startup::earlier::recorded_job(job).filter(|_| arguments.config.is_none());
     let mut is_described = is_export;
     let mut config = match recorded {
         _ if is_export => of_export(&checkpoint, recorded)?,
@@ -91,7 +91,7 @@ fn generate(arguments: &Arguments) -> Result<String> {
             is_described = true;
             of_export(&checkpoint, None)?
         }
-        None => Config::load(arguments.config.as_deref(), &[])?,
+        None => startup::load(arguments.config.as_deref(), &[])?,
     };
     // An export of the weights alone may have any dtype, and its adapters may be merged in.
     let stored = Checkpoint::open(&checkpoint).and_then(Checkpoint::with_torchtitan_names).ok();
@@ -103,7 +103,7 @@ fn generate(arguments: &Arguments) -> Result<String> {
     // There is one document, and the dataset may be elsewhere.
     config.model.attn_mask_type = MaskType::Causal;
     let _assets = (config.sft.enable && !is_described)
-        .then(|| config::chat::use_job_assets(&mut config, job))
+        .then(|| chat::use_job_assets(&mut config, job))
         .transpose()?;
     let tokenizer = tokenizer(arguments, &config)?;
     let Arguments { prompt, tokens, temperature, seed, .. } = arguments;
@@ -137,7 +137,7 @@ fn generate(arguments: &Arguments) -> Result<String> {
     match stored {
         _ if is_export => {
             let model = weights::open(&checkpoint)?;
-            config::weights::names(&config)?.check_head(&*model)?;
+            startup::model::weights::names(&config)?.check_head(&*model)?;
             with_imported(&config, &*model, import)?
         }
         Some(stored) => import(&stored),
@@ -182,7 +182,7 @@ fn tokenizer(arguments: &Arguments, config: &Config) -> Result<Tokenizer> {
     let known = match &arguments.tokenizer {
         Some(name) => Tokenizer::open(name).map(Some),
         None if hub::tokenizer::describe(dataset).is_ok() => Tokenizer::of_dataset(dataset),
-        None => match config.tokenizer_folder() {
+        None => match startup::model::tokenizer_folder(config) {
             Some(folder) => Tokenizer::open(&folder.join(TOKENIZER_FILE)).map(Some),
             None => Ok((shape(config)?.vocab_size == 256).then_some(Tokenizer::Byte)),
         },

@@ -11,18 +11,18 @@ mod bit_flips;
 mod cuda;
 mod dataset;
 mod describe;
+mod engine_config;
 mod generate;
 mod out_of_memory;
 mod profile;
-mod settings;
 mod trainer;
 
 use std::process::ExitCode;
 
 use actors::worker::{Factory, Settings, Start, Trainer};
 use clap::{Parser, Subcommand};
-use config::split_arguments;
 use engine::model::{Family, registry};
+use settings::split_arguments;
 
 /// The commands that need libtorch. Without a command it is a worker of `elastic run`.
 #[derive(Debug, Parser)]

@@ -1,13 +1,14 @@
 //! The one message for a failed allocation: what was asked for, and which keys reduce it.
 
 use common::print::bytes;
-use config::{
-    Config, memory_parts,
-    schema::{ComputePrecision, PeerCopies},
-};
 use engine::config::{Recompute, Sharding};
 use layouts::cost::Evaluation;
+use settings::{
+    Config,
+    schema::{ComputePrecision, PeerCopies},
+};
 use shards::OutOfMemory;
+use startup::machine::memory_parts;
 
 /// Keeps the panics that [`engine::catch_out_of_memory`] catches off the console.
 pub(crate) fn silence_panics() {
@@ -92,7 +93,7 @@ mod tests {
     fn the_advice_leaves_out_what_the_job_gives_up_by_itself() {
         let advice = |value: &str| {
             let keys = ["parallelism.sharding", "activation_checkpoint.mode"];
-            let config = Config::load(None, &keys.map(|key| format!("--{key}={value}")));
+            let config = startup::load(None, &keys.map(|key| format!("--{key}={value}")));
             let failure = OutOfMemory { is_on_gpu: true, cause: "no room".into() };
             explain(&failure, None, &config.expect("a job"))
         };
@@ -108,9 +109,15 @@ mod tests {
                 true => key.into(),
                 false => format!("--parallelism.{key}"),
             }));
-            let config = Config::load(None, &keys).expect("a job");
+            let config = startup::load(None, &keys).expect("a job");
             let mesh = config.parallel().fit(config.sharding(), ranks, Some(8)).expect("a mesh");
-            let layout = config.costs(mesh, config.planned_machine()).expect("costs").price(mesh);
+            let layout = startup::cost::on_machine(
+                &config,
+                mesh,
+                startup::machine::planned_machine(&config),
+            )
+            .expect("costs")
+            .price(mesh);
             explain(
                 &OutOfMemory { is_on_gpu: true, cause: "no room".into() },
                 Some(&layout),

@@ -12,9 +12,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use config::Config;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use settings::Config;
 use tracing::{
     Subscriber,
     field::{Field, Visit},

@@ -15,8 +15,8 @@ use actors::worker::{
     Applied, Connector, Monitor, Settings, Snapshot, Start, Trainer, TrainerError,
 };
 use anyhow::{Context as _, Result, anyhow};
+use chat::Stop;
 use common::error::describe;
-use config::{Config, RankPlan, RemoteWeights, chat::Stop, machine};
 use dcp::staging::Buffers;
 use engine::{
     Device, Engine, all_reduce_in_one_hop, catch_out_of_memory, final_digests, flip_gradient_bits,
@@ -46,10 +46,15 @@ use layouts::{
     recompute::Recompute,
 };
 use memmap2::MmapMut;
+use settings::Config;
 use shards::{
     final_digests::{PartialHash, Request, TASK},
     policy::Context,
     transfer::all_gather,
+};
+use startup::{
+    machine::{self, RankPlan},
+    model::RemoteWeights,
 };
 use transport::collective::{self, Communicator, Gpu, HostMesh, Topology};
 
@@ -57,10 +62,10 @@ use self::failure::Cause;
 use crate::{
     bit_flips::BitFlips,
     cuda, dataset,
+    engine_config::{engine_config, reduction, shape},
     generate::speak_until,
     out_of_memory,
     profile::Profiler,
-    settings::{dtype, engine_config, reduction, shape},
 };
 
 /// What the sample at the end looks like.
@@ -133,33 +138,38 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings)> {
     let config: Config = serde_json::from_str(&start.config)
         .context("the job's configuration does not fit this worker")?;
     out_of_memory::silence_panics();
-    config.check_memory(start.spec.min_nodes, 1)?;
+    startup::machine::check_memory(&config, start.spec.min_nodes, 1)?;
     config.check_encryption()?;
     let corpus = dataset::open(&config)?;
     let device = cuda::device(config.elastic.device, start.slot).map_err(anyhow::Error::msg)?;
     let kernel_check = cuda::check_kernels(device, &config)?;
-    let mut arithmetic = catch_out_of_memory(|| engine::canary_digest(device, dtype(&config)))
-        .map_err(|error| anyhow!(cuda::explain_first_use(error)))?;
+    let mut arithmetic = catch_out_of_memory(|| {
+        engine::canary_digest(device, config.training.mixed_precision_param)
+    })
+    .map_err(|error| anyhow!(cuda::explain_first_use(error)))?;
     // Async TP rounds differently, which the canary's single rank cannot show.
     let has_tp = matches!(device, Device::Gpu(_)) && config.parallelism.tensor_parallel_degree > 1;
     arithmetic[0] ^= u8::from(has_tp && config.parallelism.enable_async_tensor_parallel);
     // So do LoRA's fused sums, which stored jobs may have begun without.
-    let is_narrow = dtype(&config) != engine::config::Dtype::Float32;
+    let is_narrow =
+        config.training.mixed_precision_param != settings::schema::ComputePrecision::Float32;
     let fuses_lora = matches!(device, Device::Gpu(_)) && is_narrow && config.uses_lora();
     arithmetic[0] ^= u8::from(fuses_lora) << 1;
     // So do the kernels that replace FlashAttention if it fails its check.
     let shape = shape(&config)?;
-    let falls_back =
-        catch_out_of_memory(|| wide_attention_falls_back(device, dtype(&config), &shape));
+    let falls_back = catch_out_of_memory(|| {
+        wide_attention_falls_back(device, config.training.mixed_precision_param, &shape)
+    });
     arithmetic[1] ^= u8::from(falls_back?);
-    let settings = config.worker_settings(Digests { dataset: corpus.digest(), arithmetic })?;
+    let settings = Settings::new(&config, Digests { dataset: corpus.digest(), arithmetic })?;
     let folder = start.dump_folder.join("nodes").join(start.node.as_str()).join("ledger");
     let ledger = folder.join(format!("{}.jsonl", std::process::id()));
     let parallel = start.spec.parallel;
-    let peak_flops = catch_out_of_memory(|| engine::peak_flops(device, dtype(&config)))?;
+    let peak_flops =
+        catch_out_of_memory(|| engine::peak_flops(device, config.training.mixed_precision_param))?;
     let profiler = Profiler::new(&config, &start.dump_folder);
     let mut trainer = EngineTrainer {
-        peers: config.peer_policy(),
+        peers: startup::machine::peer_policy(&config),
         config,
         checkpoint_folder: start.checkpoint_folder.clone(),
         corpus,
@@ -230,7 +240,7 @@ impl EngineTrainer {
         world: impl FnOnce(&Engine, Instant) -> Result<Box<dyn Communicator>, engine::Error>,
     ) -> Result<Box<dyn Communicator>, TrainerError> {
         let deadline = Instant::now() + self.config.init_timeout();
-        let own = self.config.worker_node(self.node.clone(), None).host(0);
+        let own = startup::machine::worker_node(&self.config, self.node.clone(), None).host(0);
         let connected = self.call(|engine| {
             let mut mesh = world(engine, deadline)?;
             if mesh.is_stream_ordered() {
@@ -244,7 +254,8 @@ impl EngineTrainer {
                 self.failed_starts = 0;
                 // A rank with state tries anyway, because a failed allocation gets that saved.
                 if let (Some(usable), None) = (self.usable_gpu_memory()?, self.position()) {
-                    self.config.check_usable_gpu_memory(self.mesh, usable).map_err(fatal)?;
+                    startup::machine::check_usable_gpu_memory(&self.config, self.mesh, usable)
+                        .map_err(fatal)?;
                 }
             }
             Err(TrainerError::Collective(
@@ -334,7 +345,7 @@ impl Trainer for EngineTrainer {
 
     fn initialize(&mut self) -> Result<(), TrainerError> {
         if self.config.loads_weights()
-            && !self.config.starts_with_new_adapters(&self.checkpoint_folder)
+            && !startup::model::starts_with_new_adapters(&self.config, &self.checkpoint_folder)
         {
             return self.import();
         }
@@ -371,7 +382,8 @@ impl Trainer for EngineTrainer {
     }
 
     fn profile(&self) -> Option<Profile> {
-        self.config.profile(
+        startup::machine::profile(
+            &self.config,
             self.node.clone(),
             self.device.usable_gpu_memory().ok()?,
             Some(self.peak_flops),
@@ -420,14 +432,18 @@ impl Trainer for EngineTrainer {
         mesh: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<(), TrainerError> {
-        let own = self.config.worker_node(self.node.clone(), self.usable_gpu_memory()?);
+        let own = startup::machine::worker_node(
+            &self.config,
+            self.node.clone(),
+            self.usable_gpu_memory()?,
+        );
         let own = (own, self.cap);
         let all = self.call(|_| Ok(all_gather(mesh, &own, deadline)?))?;
         let (ranks, caps): (Vec<_>, Vec<_>) = all.into_iter().unzip();
         let step = (self.mesh, self.engine()?.config().micro_batches());
         let ranks = (&ranks[..], caps.into_iter().flatten().min());
         let RankPlan { host, mut run, short_length, round, spare, layout } =
-            self.config.rank_plan(step, ranks, self.rank).map_err(fatal)?;
+            startup::machine::rank_plan(&self.config, step, ranks, self.rank).map_err(fatal)?;
         self.layout = Some(layout);
         let nccl_deadline = Instant::now() + self.config.init_timeout();
         let (peers, is_auto) = (self.peers.clone(), self.config.recomputes_automatically());

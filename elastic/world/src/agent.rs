@@ -17,8 +17,9 @@ use actors::{
         VirtualDisk,
     },
 };
-use job::{leader::Moment, timeouts::Timeouts};
+use job::leader::Moment;
 use job_types::Step;
+use settings::timeouts::Timeouts;
 use tokio::sync::watch;
 
 use crate::replica::{Facts, Replica};

@@ -1,6 +1,6 @@
 //! Lets simulation tests check the alerts that nodes send when a job stalls.
 
-use job::timeouts::Timeouts;
+use settings::timeouts::Timeouts;
 
 use crate::world::World;
 

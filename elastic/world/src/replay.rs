@@ -6,9 +6,10 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use job::{activity::Phase, state, timeouts::Timeouts, vocabulary::Event as Fact};
+use job::{activity::Phase, state, vocabulary::Event as Fact};
 use job_types::NodeId;
 use layouts::cost::goodput;
+use settings::timeouts::Timeouts;
 
 use crate::{
     Micros, Nodes, Settings, World,

@@ -25,13 +25,13 @@ use job::{
     report::{Digests, ResumeTiming},
     spec::JobSpec,
     state::JobState,
-    timeouts::Timeouts,
     vocabulary::{AgentMessage, Command, Event, FromWorker, Heartbeat, ToWorker},
 };
 use job_types::{
     Era, Generation, Incarnation, JobId, NodeId, Step, StoreId, WorkerId, codec, shares::Shares,
 };
 use layouts::Sharding;
+use settings::timeouts::Timeouts;
 
 use self::cluster::Cluster;
 use crate::{

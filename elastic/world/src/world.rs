@@ -18,11 +18,11 @@ use job::{
     leader::Moment,
     plan::{Timestamp, WorkerRef},
     state::{JobState, Phase},
-    timeouts::Timeouts,
     vocabulary::{AgentMessage, Event as Fact, FromWorker},
 };
 use job_types::{Era, Generation, Step, StoreId};
 use layouts::{Sharding, mesh::Parallel};
+use settings::timeouts::Timeouts;
 
 use crate::{
     agent::{Agent, Do},

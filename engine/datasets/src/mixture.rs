@@ -11,6 +11,8 @@ use std::{
     sync::Arc,
 };
 
+use job_types::tokens::are_weights;
+
 use crate::{Error, Split, TokenFile};
 
 /// Weights are rounded to this many parts of their sum.
@@ -43,12 +45,6 @@ pub fn parse(spec: &Path) -> io::Result<Vec<(f64, PathBuf)>> {
         )));
     }
     Ok(entries)
-}
-
-/// Whether the weights are valid: none is negative or huge, and at least one is above 0.
-#[must_use]
-pub fn are_weights(weights: &[f64]) -> bool {
-    weights.iter().all(|weight| (0.0..1e30).contains(weight)) && weights.iter().any(|x| *x > 0.0)
 }
 
 fn integer_weights(weights: &[f64]) -> Vec<u64> {

@@ -3,7 +3,7 @@
 use std::cell::OnceCell;
 
 use layouts::{
-    model::{Extensions, Footprint, Outline, extensions::expert_batches},
+    model::{Extensions, Footprint, Outline, expert_batches},
     recompute::Keeps,
 };
 use shards::layout::Layout;
@@ -11,7 +11,7 @@ use tch::{Kind, Tensor};
 
 use crate::{
     Config, Device,
-    config::Reduction,
+    config::{Reduction, kind_of},
     model::{
         Error, MicroBatch, Model, Part, Pass, Peers, Recompute, Shape, Unit,
         batch::Sequences,
@@ -102,7 +102,7 @@ impl Chain {
             (&config.training, config.parallelism.mesh.tensor.max(1), config.extensions.clone());
         let keeps = training.activation_checkpoint.blocks(&Footprint::of(whole), lanes);
         let mut chain =
-            Self::unbound(model, config.device, training.seq_len, training.dtype.kind(), keeps);
+            Self::unbound(model, config.device, training.seq_len, kind_of(training.dtype), keeps);
         chain.rotations = chain.unscaled.stretched(&extensions.attention);
         let mut frozen = whole.units().filter(|_| adapters.is_some());
         let weights = |(unit, trained)| {

@@ -3,6 +3,7 @@
 //! before any collective can block that.
 
 use layouts::model::Declaration;
+use settings::schema::ComputePrecision;
 use sha2::{Digest, Sha256};
 use shards::optimizer::{
     adamw::{AdamW, Update},
@@ -13,7 +14,7 @@ use tch::{Kind, Tensor};
 use super::{Flat, cuda};
 use crate::{
     Device,
-    config::{Dtype, Reduction},
+    config::{Reduction, kind_of},
     ffi,
     model::{Chain, Error, MicroBatch, Recompute, Shape},
     random::Stream,
@@ -28,7 +29,7 @@ const SEQ_LEN: usize = 67;
 /// A GPU's digest also covers its model, its number of SMs and the versions of cuBLAS and torch,
 /// by which kernels for larger matrices are chosen. Call it before creating an engine: it switches
 /// the process to deterministic kernels.
-pub fn canary_digest(device: Device, dtype: Dtype) -> Result<[u8; 32], Error> {
+pub fn canary_digest(device: Device, dtype: ComputePrecision) -> Result<[u8; 32], Error> {
     device.select(Reduction::Ordered)?;
     let (n_heads, n_kv_heads, multiple_of) = (4, 2, 32);
     let shape =
@@ -50,7 +51,7 @@ pub fn canary_digest(device: Device, dtype: Dtype) -> Result<[u8; 32], Error> {
         updated[param] = update(&initial(&parameters[param])?, &Flat::of(gradient)?)?;
         Ok(())
     };
-    let loss = model(dtype.kind())?.forward_backward(batch()?, 1.0, &no_abort, &mut take)?;
+    let loss = model(kind_of(dtype))?.forward_backward(batch()?, 1.0, &no_abort, &mut take)?;
     let mut hash = Sha256::new().chain_update(loss.to_le_bytes());
     updated.iter().flatten().for_each(|weight| hash.update(weight.to_le_bytes()));
     if let Device::Gpu(index) = device {
@@ -63,7 +64,7 @@ pub fn canary_digest(device: Device, dtype: Dtype) -> Result<[u8; 32], Error> {
         if !torch.starts_with(b"2.11.") {
             hash.update(torch);
         }
-        if dtype != Dtype::Float32 {
+        if dtype != ComputePrecision::Float32 {
             // Versions how attention is split into calls, which this short step cannot show.
             hash.update(b"attention 2");
         }
@@ -96,14 +97,16 @@ mod tests {
 
     #[test]
     fn a_machine_agrees_with_itself_on_any_thread() {
-        let digest = || canary_digest(Device::Host, Dtype::Float32).expect("libtorch computes");
+        let digest =
+            || canary_digest(Device::Host, ComputePrecision::Float32).expect("libtorch computes");
         assert_eq!(digest(), std::thread::spawn(digest).join().expect("no panic"));
     }
 
     #[test]
     fn the_canary_trains_in_the_dtype_of_the_job() {
-        let [single, brain, half] = [Dtype::Float32, Dtype::Bfloat16, Dtype::Float16]
-            .map(|dtype| canary_digest(Device::Host, dtype).expect("libtorch computes"));
+        let [single, brain, half] =
+            [ComputePrecision::Float32, ComputePrecision::Bfloat16, ComputePrecision::Float16]
+                .map(|dtype| canary_digest(Device::Host, dtype).expect("libtorch computes"));
         assert!(single != brain && brain != half && half != single);
     }
 }

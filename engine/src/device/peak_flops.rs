@@ -2,11 +2,12 @@
 
 use std::time::Instant;
 
+use settings::schema::ComputePrecision;
 use tch::{Kind, Tensor};
 
 use crate::{
     Device,
-    config::Dtype,
+    config::kind_of,
     ffi::prepare_libtorch,
     model::{self, matmul::prefers_upcast},
 };
@@ -19,12 +20,12 @@ const LONG_ENOUGH: f64 = 1e-3;
 const TRIES: usize = 8;
 
 /// The best measured FLOP/s of a square matmul in `dtype`.
-pub fn peak_flops(device: Device, dtype: Dtype) -> Result<f64, model::Error> {
+pub fn peak_flops(device: Device, dtype: ComputePrecision) -> Result<f64, model::Error> {
     prepare_libtorch();
     let sizes = if device.torch().is_cuda() { &SIZES[..] } else { &SIZES[..1] };
     // Upcast where the model's matmuls would.
-    let upcasts = prefers_upcast(dtype.kind(), device.torch());
-    let kind = if upcasts { Kind::Float } else { dtype.kind() };
+    let upcasts = prefers_upcast(kind_of(dtype), device.torch());
+    let kind = if upcasts { Kind::Float } else { kind_of(dtype) };
     let mut flops = 0.0;
     for &size in sizes {
         let matrix = Tensor::f_ones([size, size], (kind, device.torch()))?;

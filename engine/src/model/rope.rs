@@ -3,7 +3,7 @@
 
 use std::cell::RefCell;
 
-use layouts::model::{Attention, Yarn, extensions::LongRope};
+use layouts::model::{Attention, LongRope, Yarn};
 use tch::{Device, Kind, Tensor};
 
 use super::{Error, Group, Shape, batch::upload, registry::RopeScaling};

@@ -9,20 +9,7 @@
 use std::f64::consts::{FRAC_PI_2, PI};
 
 use job_types::Step;
-use serde::{Deserialize, Serialize};
-
-/// The shape of the decay.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Decay {
-    /// 1 − p, over progress p.
-    #[default]
-    Linear,
-    /// 1 − √p.
-    Sqrt,
-    /// (1 + cos πp)/2.
-    Cosine,
-}
+use settings::schema::{DecayType, LrScheduler};
 
 /// The schedule of a run.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -34,31 +21,16 @@ pub struct Schedule {
     /// First step of the decay.
     decay_from: u64,
     decay_steps: u64,
-    decay: Decay,
+    decay: DecayType,
     min_factor: f64,
 }
 
-/// The configuration of a schedule, torchtitan's keys.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Options {
-    /// Steps of linear warm-up; more than the run has are cut to it.
-    pub warmup_steps: u64,
-    /// Steps of the schedule.
-    pub total_steps: u64,
-    /// Part of the steps to decay over, cut to what warm-up leaves; none decays
-    /// from the end of warm-up on.
-    pub decay_ratio: Option<f64>,
-    /// The shape of the decay.
-    pub decay_type: Decay,
-    /// The decay ends at this part of the base rate.
-    pub min_lr_factor: f64,
-}
-
 impl Schedule {
-    /// The schedule with base learning rate `lr`.
+    /// The schedule with base learning rate `lr`, for a run of so many `steps`. A longer warm-up
+    /// is cut to the schedule, and the decay to what the warm-up leaves.
     #[must_use]
-    pub fn new(lr: f64, options: &Options) -> Self {
-        let total = options.total_steps;
+    pub fn new(lr: f64, options: &LrScheduler, steps: u64) -> Self {
+        let total = options.total_steps.unwrap_or(steps).saturating_sub(options.start_step);
         let warmup = options.warmup_steps.min(total);
         let rest = total - warmup;
         let decay_steps = options.decay_ratio.map_or(rest, |ratio| {
@@ -67,17 +39,13 @@ impl Schedule {
         });
         Self {
             lr,
-            start: 0,
+            start: options.start_step,
             warmup,
             decay_from: total + 1 - decay_steps,
             decay_steps,
             decay: options.decay_type,
             min_factor: options.min_lr_factor,
         }
-    }
-
-    pub(crate) fn starting_at(self, start: u64) -> Self {
-        Self { start, ..self }
     }
 
     /// The learning rate with which step `step` (0 for the first) is applied.
@@ -98,9 +66,9 @@ impl Schedule {
         }
         let progress = ((step + 1 - self.decay_from) as f64 / self.decay_steps as f64).min(1.0);
         let left = match self.decay {
-            Decay::Linear => 1.0 - progress,
-            Decay::Sqrt => 1.0 - progress.sqrt(),
-            Decay::Cosine => 0.5 * (1.0 + cos_pi(progress)),
+            DecayType::Linear => 1.0 - progress,
+            DecayType::Sqrt => 1.0 - progress.sqrt(),
+            DecayType::Cosine => 0.5 * (1.0 + cos_pi(progress)),
         };
         self.min_factor + (1.0 - self.min_factor) * left
     }
@@ -122,14 +90,14 @@ fn cos_pi(p: f64) -> f64 {
 mod tests {
     use super::*;
 
-    fn options(warmup_steps: u64, total_steps: u64, decay_ratio: Option<f64>) -> Options {
-        let (decay_type, min_lr_factor) = (Decay::Linear, 0.0);
-        Options { warmup_steps, total_steps, decay_ratio, decay_type, min_lr_factor }
+    fn options(warmup_steps: u64, total_steps: u64, decay_ratio: Option<f64>) -> LrScheduler {
+        let total_steps = Some(total_steps);
+        LrScheduler { warmup_steps, total_steps, decay_ratio, ..LrScheduler::default() }
     }
 
     #[track_caller]
-    fn check(options: Options, expected: &[f64]) {
-        let schedule = Schedule::new(1.0, &options);
+    fn check(options: LrScheduler, expected: &[f64]) {
+        let schedule = Schedule::new(1.0, &options, 0);
         for (step, expected) in (0..).zip(expected) {
             let factor = schedule.factor(Step(step));
             assert!((factor - expected).abs() < 1e-12, "step {step}: {factor}, not {expected}");
@@ -142,7 +110,7 @@ mod tests {
         let eighths = [7., 6., 5., 4., 3., 2., 1.].map(|n| n / 8.);
         check(options(2, 10, None), &[&[0.5, 1.0, 1.0][..], &eighths].concat());
         check(options(2, 10, Some(0.5)), &[0.5, 1., 1., 1., 1., 1., 0.8, 0.6, 0.4, 0.2]);
-        let floor = Options { min_lr_factor: 0.2, ..options(2, 10, None) };
+        let floor = LrScheduler { min_lr_factor: 0.2, ..options(2, 10, None) };
         check(floor, &[&[0.5, 1.0, 1.0][..], &eighths.map(|n| 0.2 + 0.8 * n)].concat());
         check(options(10, 5, None), &[0.2, 0.4, 0.6, 0.8, 1.0, 1.0, 1.0]);
         check(options(0, 4, Some(0.0)), &[1.0; 8]);
@@ -152,10 +120,13 @@ mod tests {
 
     #[test]
     fn other_decays() {
-        let with = |decay_type| Options { decay_type, ..options(0, 4, None) };
-        check(with(Decay::Sqrt), &[1.0, 0.5, 1.0 - 0.5f64.sqrt(), 1.0 - 0.75f64.sqrt(), 0.0, 0.0]);
+        let with = |decay_type| LrScheduler { decay_type, ..options(0, 4, None) };
+        check(
+            with(DecayType::Sqrt),
+            &[1.0, 0.5, 1.0 - 0.5f64.sqrt(), 1.0 - 0.75f64.sqrt(), 0.0, 0.0],
+        );
         let root = 0.5f64.sqrt();
-        check(with(Decay::Cosine), &[1.0, (1. + root) / 2., 0.5, (1. - root) / 2., 0.0, 0.0]);
+        check(with(DecayType::Cosine), &[1.0, (1. + root) / 2., 0.5, (1. - root) / 2., 0.0, 0.0]);
     }
 
     #[test]
@@ -170,7 +141,7 @@ mod tests {
     /// decay ratio ½.
     #[test]
     fn rates_of_the_reference_run() {
-        let schedule = Schedule::new(3e-3, &options(5, 30, Some(0.5)));
+        let schedule = Schedule::new(3e-3, &options(5, 30, Some(0.5)), 0);
         let reference = |step: u64| match step {
             0..5 => 3e-3 * (step + 1) as f64 / 5.0,
             5..16 => 3e-3,
@@ -185,7 +156,8 @@ mod tests {
     #[test]
     fn nonsense_does_not_overflow() {
         for ratio in [-1.0, 2.0, f64::NAN, f64::INFINITY] {
-            let factor = Schedule::new(1.0, &options(1, 3, Some(ratio))).factor(Step(u64::MAX - 1));
+            let factor =
+                Schedule::new(1.0, &options(1, 3, Some(ratio)), 0).factor(Step(u64::MAX - 1));
             assert!((0.0..=1.0).contains(&factor), "{ratio}: {factor}");
         }
     }

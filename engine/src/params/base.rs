@@ -17,6 +17,7 @@ use tch::{Device, Kind, Tensor};
 use super::sharded::Sharded;
 use crate::{
     Config, Error,
+    config::kind_of,
     device::Flat,
     model::{self, weights::Weight},
     quantize::nf4::{self, Nf4},
@@ -48,7 +49,7 @@ impl Base {
         tp_groups: usize,
         folder: Option<PathBuf>,
     ) -> Result<Self, Error> {
-        let compute = config.training.dtype.kind();
+        let compute = kind_of(config.training.dtype);
         let lanes = config.parallelism.mesh.tensor.max(1) as usize;
         let kind = |name: &str| if Moe::is_balance_bias(name) { Kind::Float } else { compute };
         let formats: Vec<_> =

@@ -2,10 +2,7 @@
 
 use std::{ops::Range, sync::Arc};
 
-use layouts::model::{
-    Footprint, Outline,
-    extensions::{check_float8_shards, expert_batches},
-};
+use layouts::model::{Footprint, Outline, check_float8_shards, expert_batches};
 use shards::layout::{Layout, build::expert_parallel_layout};
 
 use crate::{

@@ -21,6 +21,7 @@ use transport::collective::Reduction;
 
 use crate::{
     Config, Error,
+    config::kind_of,
     device::Flat,
     model::{self, Group},
     parallel::{
@@ -89,7 +90,7 @@ impl<'a> Reducer<'a> {
         let total = parallel.shares.total();
         let mesh = &parallel.mesh;
         let sums = if bfloat16_sums { Kind::BFloat16 } else { Kind::Float };
-        let single = if bfloat16_sums { sums } else { config.training.dtype.kind() };
+        let single = if bfloat16_sums { sums } else { kind_of(config.training.dtype) };
         let (scatters, addends, accumulator_count) = match (parallel.scatters(), reduction) {
             (false, _) => (None, parallel.own(), 1),
             (true, Reduction::Ordered) => (Some(single), parallel.own(), mesh.context),

@@ -77,17 +77,19 @@ fn transform(rule: &dyn MatrixRule, parts: &[(&Piece, Flat)]) -> Result<(), mode
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 mod tests {
+    use settings::schema;
+
     use layouts::{Sharding, mesh::Parallel, model::find};
     use shards::layout::Layout;
 
     use super::*;
-    use crate::{config, train::build::units};
+    use crate::train::build::units;
 
     #[test]
     fn a_rank_of_1024_gathers_few_matrices_of_llama_70b() {
         let outline = find("llama3", "70B").unwrap().outline().unwrap();
         let layout = std::sync::Arc::new(Layout::new(outline.parameters()).unwrap());
-        let muon = config::Optimizer { name: "Muon".into(), ..Default::default() };
+        let muon = schema::Optimizer { name: schema::Algorithm::Muon, ..Default::default() };
         let optimizers = Optimizers::new(&muon, &layout).unwrap();
         let units = units(&layout, &outline);
         let placement = Placement::new(layout, units, 0, (1, Default::default()));

@@ -30,6 +30,7 @@ use job_types::{
     shares::{Shares, TreeNode, cover},
 };
 use layouts::pipeline::Action;
+use settings::schema::ComputePrecision;
 use shards::{
     Cluster,
     layout::Layout,
@@ -54,7 +55,7 @@ use super::{
 };
 use crate::{
     Error,
-    config::{Config, Dtype},
+    config::Config,
     data::Batches,
     device::Flat,
     optimizer::{LossScale, Schedule, rules::Optimizers},
@@ -470,7 +471,7 @@ impl Engine {
         }
         let update = self.update(&verdict);
         let mut is_ordinary = verdict.is_finite();
-        if self.config.training.dtype == Dtype::Float16 {
+        if self.config.training.dtype == ComputePrecision::Float16 {
             is_ordinary |= verdict.loss.is_finite() && loss_scale.exponent > 0;
             loss_scale = loss_scale.after(verdict.is_finite());
         }
@@ -504,7 +505,8 @@ impl Engine {
             tokens: verdict.tokens,
             reading: self.batches.as_ref().map(Batches::take_reading).unwrap_or_default(),
             update_skipped: update.is_none(),
-            loss_scale: (self.config.training.dtype == Dtype::Float16).then_some(loss_scale),
+            loss_scale: (self.config.training.dtype == ComputePrecision::Float16)
+                .then_some(loss_scale),
         })
     }
 

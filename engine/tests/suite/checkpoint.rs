@@ -231,7 +231,7 @@ fn a_job_keeps_its_bfloat16_kernels() {
     let [old, new] = ["old", "new"].map(|name| folder.path().join(name));
     // Like the checkpoints of the first release, one of float32 records no choice.
     save(&config, 1, 1, &old);
-    config.training.dtype = engine::config::Dtype::Bfloat16;
+    config.training.dtype = settings::schema::ComputePrecision::Bfloat16;
     save(&config, 1, 1, &new);
     for (from, upcasts) in [(old, false), (new, !is_x86_feature_detected!("avx512bf16"))] {
         let to = from.with_extension("again");

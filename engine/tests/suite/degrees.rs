@@ -6,9 +6,10 @@ use std::path::Path;
 use dcp::{Checkpoint, Region};
 use engine::{
     Config,
-    config::{Dtype, Parallel, Parallelism, Sharding},
+    config::{Parallel, Parallelism, Sharding},
 };
 use job_types::Step;
+use settings::schema::ComputePrecision;
 
 use crate::{
     checkpoint::{load, save},
@@ -106,7 +107,7 @@ fn campaign_half_precision_is_divided_too() {
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 20_000);
     let mut plain = config(folder.path());
-    (plain.training.dtype, plain.training.global_batch_size) = (Dtype::Bfloat16, 6);
+    (plain.training.dtype, plain.training.global_batch_size) = (ComputePrecision::Bfloat16, 6);
     let one = quiet_for(&plain, 1, 8);
     let both = with(&plain, Parallel { context: 2, tensor: 2, ..Parallel::default() });
     let divided = quiet_for(&both, 4, 8);

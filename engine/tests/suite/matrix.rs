@@ -7,8 +7,9 @@ use std::path::Path;
 
 use engine::{
     Config, Digests,
-    config::{Deal, Dtype, Parallel, Parallelism, PipelineSchedule, Recompute, Reshard, Sharding},
+    config::{Deal, Parallel, Parallelism, PipelineSchedule, Recompute, Sharding},
 };
+use settings::schema::{ComputePrecision, Reshard};
 
 use crate::{
     support::{config, dataset},
@@ -213,7 +214,7 @@ fn parts_that_are_dealt_by_hand_change_nothing() {
 fn weights_that_stay_and_half_precision_change_nothing_between_meshes() {
     let folder = tempfile::tempdir().unwrap();
     let mut plain = four_layers(folder.path());
-    plain.training.dtype = Dtype::Bfloat16;
+    plain.training.dtype = ComputePrecision::Bfloat16;
     let expected = quiet(&plain, 1);
     for reshard in [Reshard::Default, Reshard::Always, Reshard::Never] {
         for stages in [1, 2] {

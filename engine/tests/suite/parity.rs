@@ -13,15 +13,16 @@ use std::{
 use datasets::TokenFile;
 use engine::{
     Config, Digests, Engine, StepReport,
-    config::{LrScheduler, Optimizer, Parallel},
+    config::Parallel,
     data::batch::{Batches, Sizes},
     final_digests,
     model::{Boundary, Chain, MicroBatch, Recompute, Shape, registry},
-    optimizer::{Schedule, schedule::Options},
+    optimizer::Schedule,
 };
 use job_types::{Step, tokens::TRAIN_FILE, tree::Counter};
 use layouts::model::Declaration;
 use serde::Deserialize;
+use settings::schema::Optimizer;
 use shards::{
     checksum::StateChecksums,
     final_digests::{PartialHash, Request},
@@ -87,7 +88,14 @@ fn files(folder: &Path, engine: &Engine, ids: &[i64]) -> Files {
     };
     let shard = engine.snapshot(&mut None).unwrap().write(&files.checkpoint, 0).unwrap();
     dcp::write_metadata(&files.checkpoint, &[shard]).unwrap();
-    fs::write(&files.config, serde_json::to_vec(engine.config()).unwrap()).unwrap();
+    let engine::Config { optimizer, lr_scheduler, .. } = engine.config().clone();
+    let table =
+        serde_json::json!(settings::Config { optimizer, lr_scheduler, ..Default::default() });
+    let mut json = serde_json::json!(engine.config());
+    for section in ["optimizer", "lr_scheduler"] {
+        json[section] = table[section].clone();
+    }
+    fs::write(&files.config, json.to_string()).unwrap();
     let bytes: Vec<u8> = ids.iter().flat_map(|id| id.to_le_bytes()).collect();
     fs::write(&files.tokens, bytes).unwrap();
     files
@@ -192,11 +200,7 @@ fn elements(tensor: &Tensor) -> Vec<f64> {
 }
 
 fn learning_rate(config: &Config, step: u64) -> f64 {
-    let LrScheduler { warmup_steps, decay_ratio, decay_type, min_lr_factor, .. } =
-        config.lr_scheduler;
-    let total_steps = config.training.steps;
-    let options = Options { warmup_steps, total_steps, decay_ratio, decay_type, min_lr_factor };
-    Schedule::new(config.optimizer.lr, &options).lr(Step(step))
+    Schedule::new(config.optimizer.lr, &config.lr_scheduler, config.training.steps).lr(Step(step))
 }
 
 #[track_caller]

@@ -4,10 +4,11 @@ use std::{collections::BTreeSet, fs, path::Path};
 
 use engine::{
     Config, Engine,
-    config::{Dtype, PipelineSchedule, Sharding, Spikes},
+    config::{PipelineSchedule, Sharding, Spikes},
 };
 use job_types::Step;
 use layouts::model::Extensions;
+use settings::schema::{Algorithm, ComputePrecision};
 
 use crate::{
     extensions::{cases, configure, engines, first_steps, save, team},
@@ -19,11 +20,9 @@ use crate::{
 fn recipe(folder: &Path, layout: Layout, extensions: &Extensions) -> Config {
     let mut config = configure(folder, layout, extensions);
     (config.z_loss, config.router_z_loss) = (0.01, 0.01);
-    config.optimizer.name = "Muon".into();
-    config.optimizer.param_groups =
-        ["tok_* weight_decay=0 lr_scale=2", "*.1.*wo.weight muon=false"]
-            .map(|group| group.parse().unwrap())
-            .into();
+    config.optimizer.name = Algorithm::Muon;
+    config.optimizer.param_groups.0 =
+        ["tok_* weight_decay=0 lr_scale=2", "*.1.*wo.weight muon=false"].map(String::from).into();
     config.batch_sizes = vec![(0, 2), (1, 4), (2, 6), (4, 2)];
     config.mixtures = vec![(0, vec![1.0, 0.0]), (2, vec![1.0, 2.0]), (5, vec![0.0, 1.0])];
     // So tight that it skips ordinary steps.
@@ -45,12 +44,12 @@ fn mixed(folder: &Path, layout: Layout, extensions: &Extensions) -> Config {
 fn traj_1_a_whole_recipe_survives_a_lost_rank_and_a_checkpoint() {
     use Sharding::{Replicated, Zero1, Zero2, Zero3};
     for (layout, after, dtype, extensions) in [
-        ((Zero3, [1, 1, 1, 0], 3), 2, Dtype::Float16, Extensions::default()),
-        ((Zero3, [1, 1, 1, 2], 4), 6, Dtype::Bfloat16, cases::gpt_oss()),
-        ((Zero1, [2, 1, 1, 0], 4), 4, Dtype::Float32, Extensions::default()),
-        ((Zero2, [1, 2, 1, 0], 4), 4, Dtype::Float32, Extensions::default()),
-        ((Replicated, [1, 1, 2, 0], 4), 4, Dtype::Float32, cases::deepseek(false)),
-        ((Zero3, [2, 1, 2, 0], 8), 8, Dtype::Float32, cases::deepseek(true)),
+        ((Zero3, [1, 1, 1, 0], 3), 2, ComputePrecision::Float16, Extensions::default()),
+        ((Zero3, [1, 1, 1, 2], 4), 6, ComputePrecision::Bfloat16, cases::gpt_oss()),
+        ((Zero1, [2, 1, 1, 0], 4), 4, ComputePrecision::Float32, Extensions::default()),
+        ((Zero2, [1, 2, 1, 0], 4), 4, ComputePrecision::Float32, Extensions::default()),
+        ((Replicated, [1, 1, 2, 0], 4), 4, ComputePrecision::Float32, cases::deepseek(false)),
+        ((Zero3, [2, 1, 2, 0], 8), 8, ComputePrecision::Float32, cases::deepseek(true)),
     ] {
         eprintln!("{layout:?}");
         let folder = tempfile::tempdir().unwrap();

@@ -4,7 +4,7 @@ use std::{path::Path, sync::Mutex};
 
 use engine::{
     Config, Engine,
-    config::{Dtype, Parallel, PipelineSchedule, Sharding},
+    config::{Parallel, PipelineSchedule, Sharding},
     flip_gradient_bits,
 };
 use job_types::{
@@ -16,6 +16,7 @@ use layouts::{
     peers::{Host, Policy},
     stragglers::Workload,
 };
+use settings::schema::ComputePrecision;
 use shards::{
     Checked,
     policy::{Context, Protection, Rank, Status},
@@ -199,11 +200,11 @@ fn peer_1_a_loss_while_ranks_switch_layouts_loses_nothing() {
 fn sdc_1_a_flipped_bit_names_its_node() {
     let folder = tempfile::tempdir().unwrap();
     for (layout, dtype, blamed) in [
-        ((Sharding::Replicated, [1, 1, 1, 0], 3), Dtype::Float32, &[1][..]),
-        ((Sharding::Zero3, [1, 1, 1, 0], 3), Dtype::Bfloat16, &[1]),
-        ((Sharding::Zero1, [2, 1, 1, 0], 6), Dtype::Float32, &[1]),
-        ((Sharding::Zero3, [1, 1, 2, 0], 6), Dtype::Float32, &[1]),
-        ((Sharding::Zero3, [1, 1, 1, 0], 2), Dtype::Float32, &[0, 1]),
+        ((Sharding::Replicated, [1, 1, 1, 0], 3), ComputePrecision::Float32, &[1][..]),
+        ((Sharding::Zero3, [1, 1, 1, 0], 3), ComputePrecision::Bfloat16, &[1]),
+        ((Sharding::Zero1, [2, 1, 1, 0], 6), ComputePrecision::Float32, &[1]),
+        ((Sharding::Zero3, [1, 1, 2, 0], 6), ComputePrecision::Float32, &[1]),
+        ((Sharding::Zero3, [1, 1, 1, 0], 2), ComputePrecision::Float32, &[0, 1]),
     ] {
         let mut config = configure(folder.path(), layout);
         (config.training.dtype, config.parallelism.schedule) =

@@ -2,10 +2,11 @@
 
 use engine::{
     Config, Digests, Engine,
-    config::{Dtype, Parallel, Recompute, Reduction, Reshard, Sharding},
+    config::{Parallel, Recompute, Reduction, Sharding},
 };
 use job_types::NodeId;
 use layouts::{estimate::Estimator, model::Footprint, peers::Host};
+use settings::schema::{ComputePrecision, Reshard};
 use transport::collective::Communicator;
 
 use crate::{
@@ -40,7 +41,7 @@ pub(crate) fn arrange(engine: &mut Engine, comm: &mut dyn Communicator, on_node:
     engine.group_micro_batches(comm, cost(engine.config()), (most, u64::MAX), deadline()).unwrap();
 }
 
-fn fsdp(folder: &std::path::Path, dtype: Dtype, micro_batches: usize) -> Config {
+fn fsdp(folder: &std::path::Path, dtype: ComputePrecision, micro_batches: usize) -> Config {
     dataset(folder, 20_000);
     let mut config = Config { sharding: Sharding::Zero3, ..config(folder) };
     config.parallelism.reshard_after_forward = Reshard::Always;
@@ -82,13 +83,13 @@ fn train(
 fn traj_1_rounds_and_hops_change_no_bit() {
     let folder = tempfile::tempdir().unwrap();
     for (dtype, micro_batches, [context, tensor, shards], ranks, most) in [
-        (Dtype::Bfloat16, 23, [1, 1, 0], [3, 1], 99),
-        (Dtype::Float32, 23, [1, 1, 0], [6, 4], 2),
-        (Dtype::Bfloat16, 21, [1, 1, 3], [6, 2], 4),
-        (Dtype::Float32, 13, [2, 1, 0], [6, 4], 99),
-        (Dtype::Float32, 7, [1, 2, 0], [6, 4], 99),
+        (ComputePrecision::Bfloat16, 23, [1, 1, 0], [3, 1], 99),
+        (ComputePrecision::Float32, 23, [1, 1, 0], [6, 4], 2),
+        (ComputePrecision::Bfloat16, 21, [1, 1, 3], [6, 2], 4),
+        (ComputePrecision::Float32, 13, [2, 1, 0], [6, 4], 99),
+        (ComputePrecision::Float32, 7, [1, 2, 0], [6, 4], 99),
         // Three hops.
-        (Dtype::Float32, 73, [1, 1, 0], [66, 2], 99),
+        (ComputePrecision::Float32, 73, [1, 1, 0], [66, 2], 99),
     ] {
         let mut config = fsdp(folder.path(), dtype, micro_batches);
         config.parallelism.mesh = Parallel { context, tensor, shards, ..Parallel::default() };
@@ -104,7 +105,7 @@ fn traj_1_rounds_and_hops_change_no_bit() {
 #[test]
 fn fast_reductions_sum_every_micro_batch_of_a_round() {
     let folder = tempfile::tempdir().unwrap();
-    let config = fsdp(folder.path(), Dtype::Float32, 19);
+    let config = fsdp(folder.path(), ComputePrecision::Float32, 19);
     let expected = train(&config, Reduction::Ordered, [1, 1], 1).grad_norm;
     for most in [1, 3] {
         let found = train(&config, Reduction::Fast, [3, 2], most).grad_norm;
@@ -117,7 +118,8 @@ fn eight_micro_batches_send_at_most_twice_the_bytes_of_one() {
     let folder = tempfile::tempdir().unwrap();
     for sharding in [Sharding::Zero2, Sharding::Zero3] {
         let bytes = |each: usize, most| {
-            let config = Config { sharding, ..fsdp(folder.path(), Dtype::Bfloat16, 4 * each) };
+            let config =
+                Config { sharding, ..fsdp(folder.path(), ComputePrecision::Bfloat16, 4 * each) };
             train(&config, Reduction::Ordered, [4, 1], most).received[0]
         };
         let (one, together, singly) = (bytes(1, 8), bytes(8, 8), bytes(8, 1));
@@ -128,7 +130,8 @@ fn eight_micro_batches_send_at_most_twice_the_bytes_of_one() {
 #[test]
 fn a_node_adds_its_gradients_before_it_sends_them() {
     let folder = tempfile::tempdir().unwrap();
-    let config = Config { sharding: Sharding::Zero2, ..fsdp(folder.path(), Dtype::Float32, 8) };
+    let config =
+        Config { sharding: Sharding::Zero2, ..fsdp(folder.path(), ComputePrecision::Float32, 8) };
     let far = train(&config, Reduction::Ordered, [8, 4], 1).received[1];
     // The other node's half of the weights, and one sum of an eighth instead of four gradients.
     let model = 4.0 * cost(&config).model.parameters as f64;
@@ -138,7 +141,7 @@ fn a_node_adds_its_gradients_before_it_sends_them() {
 #[test]
 fn the_rank_with_the_least_memory_limits_the_rounds_of_all() {
     let folder = tempfile::tempdir().unwrap();
-    let config = fsdp(folder.path(), Dtype::Float32, 16);
+    let config = fsdp(folder.path(), ComputePrecision::Float32, 16);
     let sizes = |spare: [u64; 2]| {
         mesh(token(1), 2, |comm| {
             let mut engine = Engine::new(config.clone()).unwrap();

@@ -2,11 +2,9 @@
 
 use std::{cell::Cell, sync::atomic::Ordering, time::Instant};
 
-use engine::{
-    Config, Engine, Error,
-    config::{Dtype, Reshard, Sharding},
-};
+use engine::{Config, Engine, Error, config::Sharding};
 use job_types::{Step, shares::Shares};
+use settings::schema::{ComputePrecision, Reshard};
 use transport::collective::{Communicator, Solo};
 
 use crate::{
@@ -130,7 +128,7 @@ fn an_overflow_in_half_precision_is_skipped_and_counted_by_all() {
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 20_000);
     let mut config = config(folder.path());
-    config.training.dtype = engine::config::Dtype::Float16;
+    config.training.dtype = settings::schema::ComputePrecision::Float16;
     config.optimizer.lr = 1e30;
     config.training.max_norm = f64::INFINITY;
     let scales = mesh(token(1), 3, |comm| {
@@ -231,9 +229,9 @@ fn logits_use_the_weights_that_a_forward_pass_gathered() {
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 20_000);
     for (sharding, reshard, dtype) in [
-        (Sharding::Zero1, Reshard::Default, Dtype::Float32),
-        (Sharding::Zero3, Reshard::Default, Dtype::Bfloat16),
-        (Sharding::Zero3, Reshard::Always, Dtype::Float32),
+        (Sharding::Zero1, Reshard::Default, ComputePrecision::Float32),
+        (Sharding::Zero3, Reshard::Default, ComputePrecision::Bfloat16),
+        (Sharding::Zero3, Reshard::Always, ComputePrecision::Float32),
     ] {
         let mut config = Config { sharding, ..config(folder.path()) };
         (config.parallelism.reshard_after_forward, config.training.dtype) = (reshard, dtype);

@@ -3,7 +3,7 @@
 
 use engine::{
     Config, Digests, Engine,
-    config::{Dtype, Parallel, Reduction, Reshard, Sharding},
+    config::{Parallel, Reduction, Sharding},
 };
 use job_types::NodeId;
 use layouts::{
@@ -16,6 +16,7 @@ use proptest::{
     strategy::ValueTree,
     test_runner::{Config as Cases, TestRunner},
 };
+use settings::schema::{ComputePrecision, Reshard};
 use transport::collective::Communicator;
 
 use crate::{
@@ -31,7 +32,7 @@ struct Job {
     /// The ranks of each node.
     nodes: Vec<u32>,
     micro_batches: usize,
-    dtype: Dtype,
+    dtype: ComputePrecision,
     bfloat16_sums: bool,
     reduction: Reduction,
     round: u32,
@@ -81,7 +82,7 @@ impl Job {
             self.nodes.iter().enumerate().flat_map(|(at, ranks)| vec![at; *ranks as usize]),
         );
         let run = Estimator {
-            compute_bytes: if self.dtype == Dtype::Float32 { 4 } else { 2 },
+            compute_bytes: if self.dtype == ComputePrecision::Float32 { 4 } else { 2 },
             ..cost(&config)
         };
         let mut all = mesh(token(1), node_of.len(), |comm| {
@@ -129,7 +130,14 @@ fn jobs() -> impl Strategy<Value = Job> {
     let layout =
         (select(&[Replicated, Replicated, Zero1, Zero2, Zero3, Zero3]), select(&[0, 0, 1, 2, 3]));
     let degrees = select(&[[1, 1, 1], [1, 1, 1], [1, 1, 1], [2, 1, 1], [1, 2, 1], [1, 1, 2]]);
-    let numbers = (select(&[Dtype::Bfloat16, Dtype::Bfloat16, Dtype::Float32]), any::<bool>());
+    let numbers = (
+        select(&[
+            ComputePrecision::Bfloat16,
+            ComputePrecision::Bfloat16,
+            ComputePrecision::Float32,
+        ]),
+        any::<bool>(),
+    );
     let nodes = prop::collection::vec(1_u32..=4, 2..=4);
     let jobs = (layout, degrees, numbers, nodes, 3_usize..=24, select(&[1, 2, 99]));
     let job = |(
@@ -198,7 +206,8 @@ fn bfloat16_sums_halve_the_bytes_and_stay_close() {
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 20_000);
     let step = |bfloat16_sums, reduction, sharding| {
-        let (parallel, nodes, dtype) = (Parallel::default(), vec![4, 4], Dtype::Bfloat16);
+        let (parallel, nodes, dtype) =
+            (Parallel::default(), vec![4, 4], ComputePrecision::Bfloat16);
         let job = Job {
             sharding,
             parallel,

@@ -9,7 +9,7 @@ use std::{
 
 use engine::{
     Config, Engine, StepReport,
-    config::{Decay, Dtype, LrScheduler, Optimizer, Recompute, Training},
+    config::{Recompute, Training},
     model::Shape,
 };
 use job_types::{
@@ -17,6 +17,7 @@ use job_types::{
     shares::Shares,
     tokens::{Header, TRAIN_FILE, VALIDATION_FILE, Width},
 };
+use settings::schema::{ComputePrecision, DecayType, LrScheduler, Optimizer};
 use sha2::{Digest, Sha256};
 use transport::collective::Communicator;
 
@@ -64,8 +65,9 @@ pub(crate) fn config(dataset: &Path) -> Config {
         lr_scheduler: LrScheduler {
             warmup_steps: 3,
             total_steps: None,
+            start_step: 0,
             decay_ratio: Some(0.5),
-            decay_type: Decay::Linear,
+            decay_type: DecayType::Linear,
             min_lr_factor: 0.1,
         },
         training: Training {
@@ -75,7 +77,7 @@ pub(crate) fn config(dataset: &Path) -> Config {
             steps: 8,
             max_norm: 1.0,
             seed: 42,
-            dtype: Dtype::Float32,
+            dtype: ComputePrecision::Float32,
             activation_checkpoint: Recompute::Never,
             documents: None,
         },

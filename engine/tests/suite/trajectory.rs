@@ -1,10 +1,8 @@
 //! The trajectory does not depend on placement (TRAJ-1).
 
-use engine::{
-    Config, Digests,
-    config::{Dtype, Optimizer, Sharding},
-};
+use engine::{Config, Digests, config::Sharding};
 use job_types::Step;
+use settings::schema::{Algorithm, ComputePrecision, Optimizer};
 
 use crate::{
     loopback::mesh,
@@ -88,7 +86,7 @@ fn half_precision_has_the_same_bits_at_every_degree() {
     let exact = config(folder.path());
     let mut half = exact.clone();
     let other = quiet_for(&exact, 1, 8);
-    for dtype in [Dtype::Bfloat16, Dtype::Float16] {
+    for dtype in [ComputePrecision::Bfloat16, ComputePrecision::Float16] {
         half.training.dtype = dtype;
         let expected = quiet_for(&half, 1, 8);
         assert_eq!(quiet_for(&half, 3, 8), expected);
@@ -105,7 +103,7 @@ fn descent_without_adaptation_learns_too() {
     dataset(folder.path(), 20_000);
     let mut config = config(folder.path());
     config.optimizer = Optimizer {
-        name: "SGD".into(),
+        name: Algorithm::Sgd,
         lr: 0.5,
         momentum: 0.9,
         weight_decay: 0.0,

@@ -15,28 +15,6 @@ pub struct ParamGroup {
     pub muon: bool,
 }
 
-/// The settings of `torch.optim.Muon`. Its weight decay is the optimizer's.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct MuonOptions {
-    /// The peak learning rate, if it differs from that of the other parameters.
-    pub lr: Option<f64>,
-    /// Decay rate of the momentum.
-    pub momentum: f64,
-    /// Nesterov momentum.
-    pub nesterov: bool,
-    /// Newton-Schulz iterations.
-    pub ns_steps: u32,
-    /// The learning rate of a matrix of A rows and B columns is scaled by 0.2 √max(A, B), with
-    /// which AdamW's suits Muon (arXiv 2502.16982). Otherwise it is scaled by √max(1, A/B).
-    pub match_rms_adamw: bool,
-}
-
-impl Default for MuonOptions {
-    fn default() -> Self {
-        Self { lr: None, momentum: 0.95, nesterov: true, ns_steps: 5, match_rms_adamw: true }
-    }
-}
-
 impl ParamGroup {
     /// For each of the parameter `names`, the first group that matches it. Fails if a group gets no
     /// parameter.

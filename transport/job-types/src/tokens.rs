@@ -252,6 +252,12 @@ fn array<const N: usize>(bytes: &[u8; HEADER_BYTES], at: usize) -> [u8; N] {
     std::array::from_fn(|i| bytes[at + i])
 }
 
+/// Whether a mixture's weights are valid: none is negative or huge, and at least one is above 0.
+#[must_use]
+pub fn are_weights(weights: &[f64]) -> bool {
+    weights.iter().all(|weight| (0.0..1e30).contains(weight)) && weights.iter().any(|x| *x > 0.0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

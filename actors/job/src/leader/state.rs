@@ -3,9 +3,10 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use job_types::{Era, Generation, NodeId, Step};
+use settings::Config;
 
 use super::{Moment, leases::Rounds, news::Awaited};
-use crate::{planner::view::View, settings::JobSettings, trust::Reputation};
+use crate::{planner::view::View, trust::Reputation};
 
 /// The leader's unreplicated state, which a new leader rebuilds from heartbeats.
 #[derive(Debug)]
@@ -37,7 +38,7 @@ pub struct Leader {
 impl Leader {
     /// Creates the state of the node `me`, which has just been elected.
     #[must_use]
-    pub fn new(me: NodeId, settings: JobSettings, at: Moment) -> Self {
+    pub fn new(me: NodeId, settings: Config, at: Moment) -> Self {
         Self {
             view: View::new(me, settings, at),
             rounds: Rounds::new(at.now),

@@ -1,4 +1,5 @@
 use job_types::{Era, Generation, Incarnation, NodeId, Step, StoreId, WorkerId};
+use settings::{Config, timeouts::Timeouts};
 
 use super::{heartbeats::fenced, *};
 use crate::{
@@ -7,11 +8,9 @@ use crate::{
     plan::Plan,
     planner::{Limits, view::Heard},
     report::{ShardSaved, WorkerState},
-    settings::JobSettings,
     spec::JobSpec,
     state::JobState,
     supervised::Supervised,
-    timeouts::Timeouts,
     vocabulary::{Command, Event, Heartbeat},
 };
 
@@ -30,7 +29,7 @@ fn report(name: &str) -> Heartbeat {
 #[test]
 fn the_leaders_own_beat_shares_a_round_with_others() {
     let state = JobState::found(JobSpec::plain(), Era(0), Timestamp(0));
-    let mut leader = Leader::new(node("n1"), JobSettings::DEFAULT, at(0));
+    let mut leader = Leader::new(node("n1"), Config::default(), at(0));
     let beat = |from, sent_micros| Beat { from, sent_micros };
     let (own, other) = (None, Some(StoreId(uuid::Uuid::nil())));
     let round = |leader: &mut Leader, from, name, ms| {
@@ -77,7 +76,7 @@ fn departed_nodes_are_forgotten_but_stay_fenced() {
 fn ls_2_whoever_did_not_listen_accuses_nobody() {
     let spec = JobSpec::plain();
     let state = JobState::found(spec, Era(0), Timestamp(0));
-    let mut leader = Leader::new(node("n1"), JobSettings::DEFAULT, at(0));
+    let mut leader = Leader::new(node("n1"), Config::default(), at(0));
     let heard = Heard::new(report("n2"), at(0).now);
     leader.record(&state, Beat { from: None, sent_micros: 0 }, heard, at(0));
     let silence = |leader: &Leader| leader.view.now - leader.view.heard[&node("n2")].at;
@@ -102,7 +101,7 @@ impl Pair {
     fn new() -> Self {
         Self {
             state: JobState::found(JobSpec::plain(), Era(0), Timestamp(0)),
-            leader: Leader::new(node("n1"), JobSettings::DEFAULT, at(0)),
+            leader: Leader::new(node("n1"), Config::default(), at(0)),
         }
     }
 

@@ -30,7 +30,7 @@ pub(super) fn decide(state: &JobState, view: &View) -> Vec<Command> {
 /// BLAME-1: fails a new job if all its nodes would be refused for their canary digest. The recorded
 /// digest is that of one of their workers, so even the workers of one machine differ.
 fn no_node_agrees(state: &JobState, view: &View, refusals: &[Command]) -> Option<Command> {
-    if state.has_run() || refusals.len() < 2 || !view.settings.is_script {
+    if state.has_run() || refusals.len() < 2 || !view.settings.is_script() {
         return None;
     }
     let differs = |command: &&Command| {
@@ -126,7 +126,7 @@ fn misfits(
                 "its dataset has the digest {mine}, the job's has {theirs}: give it the same \
                  token files (training.dataset_path)"
             ),
-            What::Arithmetic if view.settings.is_script => format!(
+            What::Arithmetic if view.settings.is_script() => format!(
                 "the canary step gives the digest {mine} there and {theirs} on the nodes of this \
                  job: its script, package versions, thread count, initial weights or hardware differ"
             ),

@@ -91,7 +91,7 @@ fn rotate(state: &JobState, view: &View, decision: &mut Decision) {
 fn retire(state: &JobState, view: &View, decision: &mut Decision) {
     let (keep, steps) = (state.spec.keep_latest_k as usize, state.checkpoints.keys().copied());
     // These neither count nor go (DIV-2).
-    let mut held = state.permanent(view.settings.permanent_interval);
+    let mut held = state.permanent(view.settings.checkpoint.permanent_interval.unwrap_or(0));
     held.extend(state.checkpoint_before_rise());
     let steps = steps.filter(|step| !held.contains(step));
     let all = steps.clone().filter(|step| !view.retained.contains(step));

@@ -65,7 +65,7 @@ pub(super) fn grows(
     let Some(next) = next.filter(|next| next.stages == now.stages) else {
         return worth(plan.members.len(), joiners);
     };
-    let rollout_turns = |mesh: Mesh| view.settings.rollout_batches.div_ceil(mesh.degree());
+    let rollout_turns = |mesh: Mesh| view.settings.rollout_batches().div_ceil(mesh.degree());
     if rollout_turns(next) < rollout_turns(now) {
         // The rollout takes most of such a step.
         return pays(state, view, rollout_turns(now).into(), rollout_turns(next).into());
@@ -86,7 +86,7 @@ pub(super) fn grows(
 /// mesh whose last step trained on nothing, such as a launcher's before it starts its script.
 pub(super) fn is_too_small(state: &JobState, view: &View, wanted: usize) -> bool {
     let Some(plan) = &state.plan else { return false };
-    let percent = view.settings.min_growth as usize;
+    let percent = view.settings.elastic.min_growth as usize;
     let has_work = |member: &Member| {
         let progress = view.worker(state, &member.worker).and_then(|report| report.progress);
         progress.is_some_and(|progress| progress.tokens > 0)
@@ -100,7 +100,7 @@ pub(super) fn is_too_small(state: &JobState, view: &View, wanted: usize) -> bool
 /// sooner. They include all ranks that compute it, so no state is lost.
 pub(super) fn abandons_step(state: &JobState, view: &View, plan: &Plan, wanted: &[Member]) -> bool {
     // Joiners take no part in a rollout that has begun.
-    if view.settings.rollout_batches > 0 {
+    if view.settings.rollout_batches() > 0 {
         return false;
     }
     let is_under_way = state.is_sealed() || plan.stop == Stop::AtStepBoundary;

@@ -39,7 +39,7 @@ const CALLBACKS: &str = "Callbacks that only rank 0 runs, such as on_step, must 
 /// node or rank 0.
 pub(super) fn quarantine(state: &JobState, view: &View) -> Vec<Command> {
     let Some(found) = view.corruption(state) else { return Vec::new() };
-    let is_script = view.settings.is_script;
+    let is_script = view.settings.is_script();
     let at = view.clock;
     let names_culprits = found.mismatch.outvoted && !outvotes_most_nodes(state, found);
     // Suspects are judged before the next plan and recorded after it, so no check counts twice.
@@ -99,7 +99,7 @@ fn has_rank_0(state: &JobState, node: &NodeId) -> bool {
 /// Fails the job if the steps that a rollback repeats fail a check again, and no node is to blame.
 fn fail_if_repeated(state: &JobState, view: &View, found: &Corruption) -> Option<Command> {
     let Corruption { step, trusted, mismatch, .. } = found;
-    let is_script = view.settings.is_script;
+    let is_script = view.settings.is_script();
     let restore = &state.seal.as_ref()?.restore;
     let is_redone = (!matches!(restore, Restore::Live { .. }) && restore.step() == *step)
         || state.incidents().iter().any(|of| of.steps_redone > 0 && *trusted < of.committed);

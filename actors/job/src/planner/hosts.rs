@@ -40,7 +40,7 @@ fn track_machines(state: &JobState, view: &View) -> Vec<Command> {
 
 /// Records failures, excludes nodes, and lifts temporary exclusions after a passed health check.
 fn update_records(decision: &mut Decision, next: &mut JobState, view: &View) {
-    let limit = view.settings.max_node_failures;
+    let limit = view.settings.elastic.max_node_failures;
     let at = view.clock;
     let mut change = |next: &mut JobState, node: &NodeId, change| {
         decision.add(next, vec![Command::ChangeHost(node.clone(), change)].into());

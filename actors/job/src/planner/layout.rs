@@ -91,7 +91,7 @@ pub(super) fn size(state: &JobState, view: &View, candidates: &[Member]) -> usiz
     });
     let fastest = |least: usize| {
         // The cost model ignores RL rollouts, which need a rank for each of their batches.
-        let least = least.max(most.min(view.settings.rollout_batches as usize));
+        let least = least.max(most.min(view.settings.rollout_batches() as usize));
         let ranks = least.max(ranks_of_min_nodes.unwrap_or(most)) as u32..=most as u32;
         costs.choose(ranks, given).map_or(most, |mesh| mesh.ranks() as usize)
     };

@@ -8,8 +8,9 @@ use layouts::{
     cost::{Conditions, Costs, Machine, Model, Node, ScriptMemory},
     median::median,
 };
+use settings::Config;
 
-use crate::{measurements::Measurements, plan::Timestamp, settings::JobSettings, state::JobState};
+use crate::{measurements::Measurements, plan::Timestamp, state::JobState};
 
 /// The number of recent changes of the mesh from which a mesh's `lifetime` is estimated.
 const RECENT_CHANGES: usize = 8;
@@ -38,7 +39,7 @@ struct SlowLink {
 
 impl Pricing {
     /// Rebuilds the model from the latest measurements. The leader calls it before each decision.
-    pub(crate) fn refresh(&mut self, state: &JobState, settings: &JobSettings, now: Timestamp) {
+    pub(crate) fn refresh(&mut self, state: &JobState, settings: &Config, now: Timestamp) {
         self.nodes.retain(|name, _| state.nodes.get(name).is_some_and(|node| node.is_live()));
         self.refresh_slow_links(now);
         let old = self.known.take();
@@ -46,7 +47,7 @@ impl Pricing {
         self.is_calibrated = false;
         let all = || self.nodes.values();
         let Some((first, machine)) = all().next().zip(self.machine(state)) else { return };
-        let (script, auto_recompute) = (self.script_memory(), settings.auto_recompute);
+        let (script, auto_recompute) = (self.script_memory(), settings.recomputes_automatically());
         let model = &Model { script, auto_recompute, ..first.profile.model.clone() };
         let total = state.micro_batches;
         // Ignore `turn`, each node's estimate of a micro-step on its GPU: no price depends on it.

@@ -56,7 +56,7 @@ fn surplus(state: &JobState, view: &View, pool: &Pool, nodes: usize) -> (&'stati
     } else if pool.ranks(state, view).len() <= ranks {
         ("not_faster", "would not make a step faster".into())
     } else if growth::is_too_small(state, view, pool.ranks(state, view).len()) {
-        let percent = view.settings.min_growth;
+        let percent = view.settings.elastic.min_growth;
         ("waiting", format!("joins once the waiting nodes add {percent}% (--min-growth)"))
     } else {
         ("waiting", "joins once that saves more time than the pause costs".into())

@@ -6,6 +6,7 @@ use std::{
 };
 
 use job_types::{Era, Generation, NodeId, Step, Token, health::Health, integrity::Corruption};
+use settings::Config;
 
 use super::pricing::Pricing;
 use crate::{
@@ -15,7 +16,6 @@ use crate::{
     plan::{Timestamp, WorkerRef},
     probe::Diagnosis,
     report::{WorkerReport, WorkerState},
-    settings::JobSettings,
     state::{JobState, Node},
     trust::Trust,
     vocabulary::Heartbeat,
@@ -25,7 +25,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct View {
     pub(crate) me: NodeId,
-    pub(crate) settings: JobSettings,
+    pub(crate) settings: Config,
     /// One record for each node, until the node is evicted or refused.
     pub(crate) heard: BTreeMap<NodeId, Heard>,
     pub(crate) leader_since: Duration,
@@ -120,7 +120,7 @@ pub(crate) struct Waited {
 }
 
 impl View {
-    pub(crate) fn new(me: NodeId, settings: JobSettings, Moment { now, clock }: Moment) -> Self {
+    pub(crate) fn new(me: NodeId, settings: Config, Moment { now, clock }: Moment) -> Self {
         Self {
             me,
             settings,

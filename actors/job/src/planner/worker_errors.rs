@@ -164,7 +164,7 @@ pub(super) fn of_one_node(state: &JobState, view: &View) -> u32 {
 fn can_blame(state: &JobState, view: &View, node: &NodeId) -> bool {
     let ranks = &state.sealed_members;
     let own = ranks.iter().filter(|worker| worker.node == *node).count();
-    view.settings.max_node_failures > 0 && !ranks.is_empty() && 2 * own <= ranks.len()
+    view.settings.elastic.max_node_failures > 0 && !ranks.is_empty() && 2 * own <= ranks.len()
 }
 
 /// Gives other ranks, and so other samples and layers, to a node that keeps failing at one step.

@@ -5,11 +5,9 @@
 use std::{collections::VecDeque, time::Duration};
 
 use job_types::Era;
+use settings::timeouts::Timeouts;
 
-use crate::{
-    reforming::{Begun, Pulse},
-    timeouts::Timeouts,
-};
+use crate::reforming::{Begun, Pulse};
 
 /// How many named pulses are remembered, since a read may return an older one.
 const MAX_NAMED: usize = 64;

@@ -21,12 +21,12 @@ use crate::{
     era::{SealId, Survivor, Verdict},
     reforming::{Begun, Pulse},
     state::JobState,
-    timeouts::Timeouts,
 };
 use folder::{FolderWatch, Sight};
 use heartbeat::{HeartbeatWriter, StorageHeartbeat};
 use outage::Outage;
 use prober::Prober;
+use settings::timeouts::Timeouts;
 
 /// A snapshot of the agent that runs the state machine, passed in with each input.
 pub struct Host<'a> {

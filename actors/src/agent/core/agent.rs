@@ -2,11 +2,9 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use job::{
-    era::Survivor, hosts::MachineId, leader::Moment, quorum::Quorum, settings::JobSettings,
-    state::Inheritance,
-};
+use job::{era::Survivor, hosts::MachineId, leader::Moment, quorum::Quorum, state::Inheritance};
 use job_types::{Era, Step, StoreId};
+use settings::Config;
 
 use super::{
     Context, Leadership, Workers, io::Setup, requests::Requests, shutdown::Shutdown, stall,
@@ -49,7 +47,7 @@ impl AgentCore {
     #[must_use]
     pub fn new(setup: Setup, at: Moment) -> Self {
         let Setup { me, timeouts, job, raft, recorded, entropy } = setup;
-        let settings = JobSettings::parse(&job.spec.config);
+        let settings = Config::of_job(&job.spec.config);
         Self {
             workers: Workers::new(me.slots, recorded),
             cx: Context {

@@ -11,12 +11,11 @@ use job::{
     leader::Moment,
     plan::WorkerRef,
     quorum::{Host, prober::Prober},
-    settings::JobSettings,
     state::{JobState, Node},
-    timeouts::Timeouts,
     vocabulary::{AgentMessage, Command, ToWorker},
 };
 use job_types::{NodeId, Step, StoreId, WorkerId};
+use settings::{Config, timeouts::Timeouts};
 
 use super::{
     io::{Effect, RaftCall},
@@ -61,7 +60,7 @@ pub(super) struct Context {
     pub(super) writes: Writes,
     pub(super) write_ahead: super::write_ahead::WriteAhead,
     pub(super) prober: Prober,
-    pub(super) settings: JobSettings,
+    pub(super) settings: Config,
     /// Set if this node has a `checkpoint.command`.
     pub(super) backlog: Option<super::backlog::Backlog>,
     pub(super) errors: StorageErrors,
@@ -81,7 +80,7 @@ impl Context {
     }
 
     pub(super) fn is_bucket(&self) -> bool {
-        dcp::storage::is_url(self.settings.checkpoint_folder.as_ref())
+        dcp::storage::is_url(self.settings.checkpoint.folder.as_ref())
     }
 
     /// Whether the job has found that this node cannot write checkpoints (STORE-2).

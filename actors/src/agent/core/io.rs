@@ -9,12 +9,12 @@ use job::{
     report::Progress,
     state::JobState,
     stored::Entry,
-    timeouts::Timeouts,
     vocabulary::{AgentMessage, Broken, Event, FromWorker, ToWorker},
     voters::Change,
 };
 use job_types::{Era, NodeId, Step, StoreId, WorkerId};
 use layouts::cost::Search;
+use settings::timeouts::Timeouts;
 
 use super::{Identity, notice::Notice};
 use crate::{

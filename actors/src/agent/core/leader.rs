@@ -339,7 +339,7 @@ impl Leadership {
             return;
         }
         let since = *self.ending_since.get_or_insert(cx.now());
-        if cx.since(since) < cx.settings.storage_timeout {
+        if cx.since(since) < cx.settings.storage_timeout() {
             commands.retain(|command| !ends(command));
             if commands.is_empty() {
                 self.planner.proposal_ended();

@@ -87,7 +87,7 @@ impl AgentCore {
         self.shutdown.give_up(&mut self.cx, &why);
         let is_drained = self.cx.myself().is_some_and(|me| me.standing == Standing::Leaving);
         let grace = if is_drained { self.cx.timeouts.long_phase() } else { self.cx.timeouts.join };
-        if self.cx.store_error_age() > Some(self.cx.settings.storage_timeout + grace) {
+        if self.cx.store_error_age() > Some(self.cx.settings.storage_timeout() + grace) {
             self.on_raft_failure(&format!("{why} (elastic.storage_timeout_s has passed)"));
         }
     }

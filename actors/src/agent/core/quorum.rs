@@ -83,7 +83,7 @@ impl AgentCore {
             declared_dead: cx.declared_dead.nodes().cloned().collect(),
             is_restarted: !self.may_resume && !self.was_admitted,
             wants_to_exit: self.shutdown.leaves_without_quorum(cx, unanswered),
-            storage_timeout: cx.settings.storage_timeout,
+            storage_timeout: cx.settings.storage_timeout(),
         };
         self.with_quorum(|quorum, host| quorum.recover(host, &known));
     }

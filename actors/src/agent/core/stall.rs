@@ -7,10 +7,11 @@
 use std::time::Duration;
 
 use job::{
-    activity::Phase, deadlines::Deadline, incident::LastStep, plan::Timestamp, timeouts::Timeouts,
+    activity::Phase, deadlines::Deadline, incident::LastStep, plan::Timestamp,
     vocabulary::AgentMessage,
 };
 use job_types::{Era, Generation, Step};
+use settings::timeouts::Timeouts;
 
 use super::{
     AgentCore, Context, duration::format_duration, io::Effect, notice::Notice, status::Leader,

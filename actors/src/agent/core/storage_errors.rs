@@ -121,7 +121,7 @@ impl Context {
         }
         let fails_alone =
             self.errors.others_committed_at.is_some_and(|at| self.since(at) > self.timeouts.step);
-        let has_timed_out = self.store_error_age() >= Some(self.settings.storage_timeout);
+        let has_timed_out = self.store_error_age() >= Some(self.settings.storage_timeout());
         (fails_alone || has_timed_out).then(|| format!("cannot write {why}"))
     }
 

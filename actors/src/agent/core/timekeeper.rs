@@ -127,14 +127,14 @@ impl Context {
     pub(super) fn validation_forecast(&self, step_micros: u64) -> Forecast {
         let steps = self.time.validation_work / f64::from(self.job.micro_batches.unwrap_or(1));
         let estimate = (steps * step_micros as f64) as u64;
-        self.time.clock.validations().forecast(self.settings.validation_freq, estimate)
+        self.time.clock.validations().forecast(self.settings.validation_freq(), estimate)
     }
 
     /// The checkpoints that `checkpoint.keep_best` protects from retention.
     pub(super) fn best_checkpoints(&self) -> Vec<Step> {
         let clock = &self.time.clock;
         match clock.node_time.total() {
-            _ if !self.settings.keep_best => Vec::new(),
+            _ if !self.settings.checkpoint.keep_best => Vec::new(),
             // The earlier losses come with the earlier node time. Until then, any may be the best.
             None => self.job.checkpoints.keys().copied().collect(),
             Some(_) => {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use job::timeouts::Timeouts;
+use settings::timeouts::Timeouts;
 
 /// The timeouts are halved after this many failure budgets without a false alarm.
 const CALM_BUDGETS: u32 = 25;

@@ -431,7 +431,7 @@ impl Worker {
                 self.watchdog.describe(),
                 cx.timeouts.long_phase().as_secs()
             )),
-            Verdict::SlowToConnect if cx.settings.uses_gpus => {
+            Verdict::SlowToConnect if cx.settings.uses_gpus() => {
                 let line = format!(
                     "NCCL has not connected the ranks after {} s; {}",
                     watchdog::connect_patience(&cx.timeouts).as_secs(),

@@ -7,13 +7,13 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use job::{
     deadlines::Deadline,
     failure::FailureKind,
-    settings::JobSettings,
     state::{JobState, PlanCause},
     vocabulary::{Event, FromWorker, ReplicatedJob},
 };
 use job_types::{codec, place};
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 use serde_json::json;
+use settings::Config;
 use tokio::{
     sync::{broadcast, mpsc, oneshot, watch},
     task::{JoinHandle, JoinSet},
@@ -191,7 +191,8 @@ impl EraState {
         let Member { store, group, applied, gate, contact } = member;
         let Endpoint { control, events, address } = endpoint;
         let node_folder = options.node_folder();
-        let rotate_mib = JobSettings::parse(&options.proposal.config).rotate_mib;
+        let config = Config::of_job(&options.proposal.config);
+        let rotate_mib = config.metrics.rotate_mib.map(u64::from);
         let recorder = Recorder::configured(&node_folder, options.node.clone(), rotate_mib)
             .map_err(Error::file("cannot open the records in", &node_folder))?;
 
@@ -212,9 +213,7 @@ impl EraState {
             entropy,
         };
         let mut core = AgentCore::new(setup, clock::moment()).on_machine(health::machine::id());
-        let config: serde_json::Value =
-            serde_json::from_str(&options.proposal.config).unwrap_or_default();
-        core.set_failure_domain(config["elastic"]["failure_domain"].as_str().map(Into::into));
+        core.set_failure_domain(config.elastic.failure_domain);
         core.set_may_resume(may_resume);
         core.expect_validation(validation_work);
 

@@ -10,9 +10,9 @@ use job::{
     deadlines::{BUCKET_INTERVAL, Deadline},
     quorum::prober::is_stall,
     reforming::Pulse,
-    timeouts::Timeouts,
 };
 use job_types::codec;
+use settings::timeouts::Timeouts;
 
 use super::{probe, sidecar};
 use crate::clock;

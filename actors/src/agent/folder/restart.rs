@@ -9,10 +9,10 @@ use job::{
     overview::Overview,
     reforming::Pulse,
     state::{JobState, Phase, hex},
-    timeouts::Timeouts,
 };
 use job_types::{Era, Step, divergence::Divergence};
 use serde::{Deserialize, Serialize};
+use settings::timeouts::Timeouts;
 
 use super::{
     ledger::{self, Marks},

@@ -10,8 +10,9 @@ use std::{
 };
 
 use dcp::Folder;
-use job::{reforming::Pulse, timeouts::Timeouts};
+use job::reforming::Pulse;
 use job_types::Era;
+use settings::timeouts::Timeouts;
 
 use crate::agent::{
     ending::Error,

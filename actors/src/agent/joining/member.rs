@@ -4,10 +4,10 @@ use std::{collections::HashMap, path::PathBuf, sync::Arc};
 
 use job::{
     state::JobState,
-    timeouts::Timeouts,
     vocabulary::{Event, ReplicatedJob, Welcome},
 };
 use job_types::{StoreId, codec};
+use settings::timeouts::Timeouts;
 use tokio::sync::{broadcast, mpsc, watch};
 use transport::control::{Authority, Control, JoinAsk, JoinToken, Lane};
 

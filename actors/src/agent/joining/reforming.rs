@@ -6,10 +6,10 @@ use job::{
     reforming::{Begun, LOST_QUORUM},
     replicated::StateMachine,
     state::JobState,
-    timeouts::Timeouts,
     vocabulary::Welcome,
 };
 use job_types::{NodeId, codec};
+use settings::timeouts::Timeouts;
 use tokio::task::JoinSet;
 use transport::control::{Authority, Control, Identity, JoinError, JoinToken};
 

@@ -6,10 +6,10 @@ use dcp::Folder;
 use job::{
     deadlines::Deadline,
     era::Claim,
-    settings::DEFAULT_MAX_NODES,
     state::{JobState, Phase},
 };
 use job_types::{Era, StoreId};
+use settings::schema::DEFAULT_MAX_NODES;
 use tokio::{sync::mpsc, time};
 use transport::control::JoinToken;
 

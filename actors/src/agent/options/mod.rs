@@ -4,10 +4,11 @@ pub(crate) mod discovery;
 
 use std::{net::SocketAddr, path::PathBuf};
 
-use job::{spec::JobSpec, timeouts::Timeouts};
+use job::spec::JobSpec;
 use job_types::NodeId;
 
 use discovery::Script;
+use settings::timeouts::Timeouts;
 
 /// How an agent runs.
 #[derive(Clone, Debug)]

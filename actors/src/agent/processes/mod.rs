@@ -10,7 +10,6 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use job::{
     failure::FailureKind,
-    settings::JobSettings,
     spec::JobSpec,
     vocabulary::{FromWorker, ToWorker},
 };
@@ -25,6 +24,7 @@ use crate::agent::{
     options::Options,
 };
 use health::Problem;
+use settings::Config;
 use spawner::Program;
 use supervisor::{Report, Supervisor};
 use worker_process::{Arguments, Handle, WorkerProcess};
@@ -98,7 +98,7 @@ pub(crate) fn spawn(
         beat: options.timeouts.beat,
     };
     let (node, slots, has_trained) = (options.node.clone(), options.slots, job.has_advanced());
-    let settings = JobSettings::parse(&options.proposal.config);
+    let settings = Config::of_job(&options.proposal.config);
     tokio::spawn(async move {
         let tell = |event| agent.send(Report::Worker(worker, event));
         if let Err(problem) = health::check(&node, slots, &settings).await {

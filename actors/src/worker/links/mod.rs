@@ -19,8 +19,7 @@ use std::{
 use job::{
     measurements::Profile,
     plan::Plan,
-    probe::{Diagnosis, Link, Mode, Probe, is_one_machine},
-    settings::JobSettings,
+    probe::{Diagnosis, Link, Probe, is_one_machine},
     spec::SELF_MANAGED,
     vocabulary::FromWorker,
 };
@@ -31,6 +30,7 @@ use transport::collective::{Communicator, Error, Topology, is_remote_error, nccl
 use super::{Start, Trainer, driver::Driver};
 use pace::{ProbeRequest, RateTimer, SlowdownDetector};
 use probe::{Nodes, Prober, gather, shortened};
+use settings::{Config, schema::ProbeLinks};
 use survey::{Pair, Survey, rounds_for, tournament};
 pub(super) use uploads::Upload;
 use uploads::Uploads;
@@ -70,7 +70,7 @@ pub(super) struct Context<'a> {
 }
 
 pub(super) struct Links {
-    mode: Mode,
+    mode: ProbeLinks,
     step_timeout: Duration,
     /// How long a rank waits for the others in a probe, before it reports the one that hangs.
     peer_timeout: Duration,
@@ -92,12 +92,12 @@ pub(super) struct Links {
 
 impl Links {
     pub(super) fn new(start: &Start, step_timeout: Duration, profile: Option<&Profile>) -> Self {
-        let settings = JobSettings::parse(&start.config);
+        let settings = Config::of_job(&start.config);
         let peer_timeout = MIN_PEER_TIMEOUT.max(step_timeout * 10);
         let mode = match start.spec.total_steps {
             // This value marks a script under `elastic torchrun`, which runs its own loop.
-            SELF_MANAGED => Mode::Off,
-            _ => settings.probe_links,
+            SELF_MANAGED => ProbeLinks::Off,
+            _ => settings.elastic.probe_links,
         };
         // On GPUs a probe creates communicators, which is not worth it for a short job.
         let delay = |of: &Profile| of.model.gpu.map_or(Duration::ZERO, |_| step_timeout);
@@ -131,7 +131,7 @@ impl Links {
     /// `None` if all nodes are on one machine, where a probe would only measure the CPUs' load.
     fn rate_timer(&mut self) -> Option<&mut RateTimer> {
         let has_network = !is_one_machine(self.plan.as_ref()?);
-        self.rate_timer.as_mut().filter(|_| has_network || self.mode == Mode::Always)
+        self.rate_timer.as_mut().filter(|_| has_network || self.mode == ProbeLinks::Always)
     }
 
     /// Takes the error that ended a generation on GPUs, and returns what the console should show.
@@ -151,11 +151,11 @@ impl Links {
     }
 
     /// Probes the links that were broken before, and every node after an unexplained failure or
-    /// with `Mode::Always`. Fails on all ranks if that finds a culprit.
+    /// with `ProbeLinks::Always`. Fails on all ranks if that finds a culprit.
     pub(super) fn before_backend(&mut self, cx: &mut Context) -> Result<(), Error> {
         let Some(plan) = self.plan.clone() else { return Ok(()) };
         let on_gpus = cx.trainer.topology() == Topology::Sparse;
-        if self.mode == Mode::Off || (self.mode == Mode::Auto && !on_gpus) {
+        if self.mode == ProbeLinks::Off || (self.mode == ProbeLinks::Auto && !on_gpus) {
             return Ok(());
         }
         let nodes = Nodes::of(&plan);
@@ -175,8 +175,8 @@ impl Links {
         }
         let suspects = hints.iter().flat_map(|hints| hints.suspects.iter().copied());
         let suspects = BTreeSet::from_iter(suspects.filter(|(a, b)| a <= b && *b < count));
-        let thorough = self.mode == Mode::Always || hints.iter().any(|hints| hints.missed);
-        let tests_all_nodes = unexplained || self.mode == Mode::Always;
+        let thorough = self.mode == ProbeLinks::Always || hints.iter().any(|hints| hints.missed);
+        let tests_all_nodes = unexplained || self.mode == ProbeLinks::Always;
         let mut rounds = rounds_for(suspects);
         if tests_all_nodes {
             let max_rounds = if thorough { THOROUGH_ROUNDS } else { ROUNDS };
@@ -280,7 +280,8 @@ impl Links {
             ProbeRequest::Nothing if measures => ProbeRequest::Measure,
             request => request,
         };
-        (if has_leavers || self.mode == Mode::Off { ProbeRequest::NotNow } else { request }) as u8
+        (if has_leavers || self.mode == ProbeLinks::Off { ProbeRequest::NotNow } else { request })
+            as u8
     }
 
     pub(super) fn on_vote(&mut self, requests: impl Iterator<Item = u8>) {

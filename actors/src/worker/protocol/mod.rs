@@ -22,13 +22,13 @@ use job::{
     failure::FailureKind,
     plan::{Plan, Purpose, Restore, Stop},
     report::{Position, ResumeTiming, Sealed},
-    settings::JobSettings,
     spec::{JobSpec, SELF_MANAGED},
     state::PlanCause,
     storage::Retry,
     vocabulary::{Broken, FromWorker, ToWorker},
 };
 use job_types::{Era, Generation, Step, shard::Shard};
+use settings::Config;
 
 use super::{STUCK, Settings};
 pub use operation::{Failure, Operation, Output, SaveId};
@@ -110,7 +110,7 @@ struct Membership {
 #[derive(Debug)]
 pub struct Protocol {
     spec: JobSpec,
-    job: JobSettings,
+    job: Config,
     settings: Option<Settings>,
     state: State,
     member: Option<Membership>,
@@ -165,12 +165,12 @@ struct Held {
 impl Protocol {
     #[must_use]
     pub fn new(spec: JobSpec) -> Self {
-        let job = JobSettings::parse(&spec.config);
+        let job = Config::of_job(&spec.config);
         Self {
             background: background::Background::default(),
             save_timer: save_timer::SaveTimer::new(&job, spec.checkpoints),
             save_kind: save_timer::Kind::Regular,
-            step_times: step_times::StepTimes::new(job.rollout_steps),
+            step_times: step_times::StepTimes::new(job.rollout_steps()),
             spec,
             job,
             settings: None,
@@ -234,7 +234,9 @@ impl Protocol {
                 }
             }
             Input::PeerLeft => self.on_peer_left(),
-            Input::ConnectsInBackground => self.background.enabled = self.job.background_connect,
+            Input::ConnectsInBackground => {
+                self.background.enabled = self.job.elastic.background_connect
+            }
             Input::Connected(era, generation, succeeded) => {
                 self.background.on_end((era, generation), succeeded, now)
             }

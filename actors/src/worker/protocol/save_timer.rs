@@ -5,8 +5,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use job::{plan::Plan, recovery, settings::JobSettings, storage::Retry};
+use job::{plan::Plan, recovery, storage::Retry};
 use job_types::Step;
+use settings::Config;
 
 /// Sent instead of an age while a write is in progress: a timed save never waits for one.
 const WRITING: u64 = u64::MAX;
@@ -53,11 +54,12 @@ pub(super) struct SaveTimer {
 }
 
 impl SaveTimer {
-    pub(super) fn new(settings: &JobSettings, checkpoints: bool) -> Self {
+    pub(super) fn new(settings: &Config, checkpoints: bool) -> Self {
+        let minutes = settings.checkpoint.interval_minutes;
         Self {
-            interval: settings.save_interval,
-            saves_for_recovery: checkpoints && settings.recovery,
-            may_postpone: dcp::storage::is_url(settings.checkpoint_folder.as_ref()),
+            interval: minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0)),
+            saves_for_recovery: checkpoints && settings.checkpoint.recovery,
+            may_postpone: dcp::storage::is_url(settings.checkpoint.folder.as_ref()),
             ..Self::default()
         }
     }

@@ -43,7 +43,7 @@ impl Protocol {
         let short = self.settings.map_or(Duration::ZERO, |settings| settings.step / 4);
         // A save from before the stop may have to be repeated, and finishing may change the state.
         let may_repeat = self.member.as_ref().is_some_and(|member| member.saved_before_stop);
-        let timeout = if may_repeat { short + self.job.storage_timeout } else { short };
+        let timeout = if may_repeat { short + self.job.storage_timeout() } else { short };
         match self.awaits_commit() {
             true => self.state = State::AwaitingCommit(self.now + timeout),
             false => self.run_or_leave(Operation::Finish),
@@ -206,7 +206,7 @@ impl Protocol {
         let unchanged = self.member.as_mut().filter(|member| !member.saved_before_stop);
         if awaits_last_write && let Some(member) = unchanged {
             let retry = *member.retry.insert(Retry::after(member.retry, self.now, max_pause));
-            if self.now.saturating_sub(retry.since) < self.job.storage_timeout {
+            if self.now.saturating_sub(retry.since) < self.job.storage_timeout() {
                 self.interrupted = true;
                 return self.report(FromWorker::SaveInterrupted(failed.step, failed.why.clone()));
             }

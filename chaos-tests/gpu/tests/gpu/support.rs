@@ -5,14 +5,12 @@ use std::{env, fs, os::unix::fs::symlink, path::Path, process::Command, time::Du
 use chaos_tests::harness::{Run, Setup, dataset, program};
 use engine::{
     Config, Device,
-    config::{
-        Dtype, LrScheduler, Optimizer, Parallel, Parallelism, PipelineSchedule, Recompute, Reshard,
-        Sharding, Training,
-    },
+    config::{Parallel, Parallelism, PipelineSchedule, Recompute, Sharding, Training},
     model::{Shape, registry},
 };
 use gpu_tests::{machine, protocol::Options};
 use layouts::model::Footprint;
+use settings::schema::{ComputePrecision, LrScheduler, Optimizer, Reshard};
 
 pub(crate) const DEFAULTS: Options = Options {
     fast: false,
@@ -52,7 +50,7 @@ pub(crate) fn config() -> Config {
             steps: 2,
             max_norm: 1.0,
             seed: 42,
-            dtype: Dtype::Bfloat16,
+            dtype: ComputePrecision::Bfloat16,
             activation_checkpoint: Recompute::Never,
             documents: None,
         },

@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, ops::Range, path::Path};
 
 use chaos_tests::harness::elastic;
-use config::Resolved;
 use serde::Deserialize;
+use startup::Resolved;
 
 use super::{campaign_seeds, python};
 
@@ -53,9 +53,10 @@ fn check_targets(case: &Targets) {
             return;
         }
     };
-    let names = config::weights::names(&resolved.config).expect("a family");
+    let names = startup::model::weights::names(&resolved.config).expect("a family");
     let mut ours = BTreeSet::new();
-    for factor in resolved.config.trained_outline().expect("adapters").parameters() {
+    for factor in startup::model::trained_outline(&resolved.config).expect("adapters").parameters()
+    {
         let Some(module) = factor.name.strip_suffix(".lora_A.weight") else { continue };
         let weight = names.in_transformers(&format!("{module}.weight")).pop().expect("a name");
         let below_block = weight.rsplit(|letter: char| letter.is_ascii_digit()).next();

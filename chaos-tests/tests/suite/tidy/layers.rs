@@ -112,7 +112,22 @@ fn nothing_depends_on_the_command_line() {
 
 #[test]
 fn the_planner_depends_on_no_crate_with_io() {
-    Workspace::load().assert_uses_only("job", &["job-types", "layouts"]);
+    Workspace::load().assert_uses_only("job", &["job-types", "layouts", "settings"]);
+}
+
+#[test]
+fn the_settings_are_below_the_planner_and_the_engine_and_use_no_library_with_io() {
+    let workspace = Workspace::load();
+    workspace.assert_uses_only("settings", &["job-types", "layouts"]);
+    let pure =
+        "anyhow hex job-types layouts proptest serde serde_json sha2 shlex strsim thiserror toml";
+    assert_eq!(
+        Vec::from_iter(&workspace.0["settings"].dependencies),
+        Vec::from_iter(pure.split(' '))
+    );
+    for user in ["job", "actors", "engine", "worker"] {
+        assert!(workspace.0[user].dependencies.contains("settings"), "{user}");
+    }
 }
 
 #[test]
@@ -125,7 +140,8 @@ fn logs_and_checkpoints_know_nothing_of_jobs() {
 #[test]
 fn the_control_plane_and_its_simulator_depend_on_no_training_code() {
     let workspace = Workspace::load();
-    let mut allowed = vec!["appender", "dcp", "job", "job-types", "layouts", "transport"];
+    let mut allowed =
+        vec!["appender", "dcp", "job", "job-types", "layouts", "settings", "transport"];
     workspace.assert_uses_only("actors", &allowed);
     allowed.push("actors");
     workspace.assert_uses_only("world", &allowed);

@@ -10,6 +10,7 @@ use super::{collect, root};
 
 const AGENT: &str = "actors/src/agent";
 const RUN: &str = "elastic/src/command/run";
+const SETTINGS: &str = "engine/settings/src";
 const PLANNER: &str = "actors/job/src/planner";
 
 #[test]
@@ -63,13 +64,39 @@ fn the_parts_of_a_run_are_the_stack_that_its_documentation_lists() {
     );
 }
 
+#[test]
+fn the_settings_and_the_start_up_are_the_stacks_that_their_documentation_lists() {
+    for folder in [SETTINGS, "elastic/startup/src"] {
+        check_stack(folder, "", &["lib", "manual", "tests"], &[]);
+    }
+}
+
+#[test]
+fn the_settings_do_no_io() {
+    let words = "fs env net thread process io exists metadata is_file is_dir canonicalize absolute \
+                 println eprintln now";
+    for (path, code) in sources(SETTINGS).iter().filter(|(path, _)| !path.ends_with("manual.rs")) {
+        for word in words.split(' ') {
+            let uses = [format!("{word}::"), format!("{word}("), format!("{word}!")];
+            let mut found = uses.iter().flat_map(|text| code.match_indices(text));
+            let is_used = found.any(|(at, _)| !code[..at].ends_with(is_in_word));
+            assert!(!is_used, "{} uses {word}", path.display());
+        }
+    }
+}
+
 /// Each entry of `folder`, which is the module `parent`, uses only the `shared` items and the
-/// entries below it in the table of mod.rs. Those at the `top` may use any.
+/// entries below it in the table of mod.rs. Those at the `top` may use any. A crate has no
+/// `parent`, and its table in lib.rs.
 #[track_caller]
 fn check_stack(folder: &str, parent: &str, top: &[&str], shared: &[&str]) {
-    let overview = fs::read_to_string(root().join(folder).join("mod.rs")).unwrap();
+    let overview = if parent.is_empty() { "lib.rs" } else { "mod.rs" };
+    let overview = fs::read_to_string(root().join(folder).join(overview)).unwrap();
+    let exported = if parent.is_empty() { exports(&overview) } else { BTreeMap::new() };
     let rows = overview.lines().filter(|line| line.starts_with("//! |"));
-    let stack = Vec::from_iter(rows.flat_map(|row| row.split('`').skip(1).step_by(2)));
+    let stack = Vec::from_iter(
+        rows.flat_map(|row| row.split('|').nth(1).unwrap().split('`').skip(1).step_by(2)),
+    );
     let mut unseen = BTreeSet::from_iter(&stack);
     for (path, code) in sources(folder) {
         let path = path.strip_prefix(folder).unwrap().with_extension("");
@@ -83,11 +110,19 @@ fn check_stack(folder: &str, parent: &str, top: &[&str], shared: &[&str]) {
         let product = code.split("mod tests {").next().unwrap();
         let depth = path.iter().filter(|part| *part != "mod").count();
         for used in entries_named(product, parent, depth) {
-            let is_below = below.iter().chain(shared).any(|it| *it == used);
+            let used = exported.get(&used).unwrap_or(&used);
+            let is_below = below.iter().chain(shared).any(|it| it == used);
             assert!(is_below, "{file} uses {used}, which is not below it");
         }
     }
     assert!(unseen.is_empty(), "mod.rs lists files that do not exist: {unseen:?}");
+}
+
+/// The module of each item that a lib.rs exports.
+fn exports(lib: &str) -> BTreeMap<String, String> {
+    let paths = expand(&mut &lib[lib.find("self::{").unwrap()..]);
+    let paths = paths.iter().map(|path| Vec::from_iter(path.split("::")));
+    paths.map(|parts| (parts[parts.len() - 1].into(), parts[1].into())).collect()
 }
 
 /// Rust items change freely, so none needs a twin, a second path or a warning. The patterns are
@@ -126,7 +161,7 @@ fn is_in_word(character: char) -> bool {
 
 /// The members of `crate::{parent}` that `code` names, in a module that is `depth` levels below it.
 fn entries_named(code: &str, parent: &str, depth: usize) -> BTreeSet<String> {
-    let absolute = format!("crate::{parent}::");
+    let absolute = format!("crate::{parent}::").replace("::::", "::");
     let relative = "super::".repeat(depth);
     let mut entries = BTreeSet::new();
     for (start, _) in code.match_indices("crate::").chain(code.match_indices("super::")) {

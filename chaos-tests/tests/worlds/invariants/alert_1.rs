@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use actors::agent::core::stall::{Alert, Change};
-use job::timeouts::Timeouts;
+use settings::timeouts::Timeouts;
 use world::{Micros, Seen, World};
 
 use super::Invariant;

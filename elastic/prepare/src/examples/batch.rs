@@ -5,8 +5,8 @@
 
 use std::path::Path;
 
-use config::Config;
 use serde::{Deserialize, Serialize};
+use settings::Config;
 
 use super::pack::Spool;
 use crate::Error;

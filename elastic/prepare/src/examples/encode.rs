@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use anyhow::{Result, bail};
-use config::chat::{Endings, Prompter};
+use chat::{Endings, Prompter};
 use hub::tokenizer::{Tokenizer, verbatim};
 
 use super::{

@@ -2,7 +2,9 @@
 
 use std::{path::Path, sync::atomic::AtomicU64};
 
-use config::{Config, chat::Prompter, dataset::cache_folder};
+use chat::Prompter;
+use settings::Config;
+use startup::dataset::cache_folder;
 
 use super::{
     columns::Columns,

@@ -1,8 +1,8 @@
 //! Turns the records of some datasets into the Alpaca records that LitGPT makes of them.
 
 use anyhow::{Context, Result, bail};
-use config::schema::LitgptRecords;
 use minijinja::Value;
+use settings::schema::LitgptRecords;
 
 use super::turn::{decoded, field, items};
 use crate::records::Object;

@@ -29,14 +29,8 @@ use std::{
 };
 
 use anyhow::Context;
+use chat::Prompter;
 use common::{error::describe, print::counted};
-use config::{
-    Config,
-    chat::Prompter,
-    dataset::NOTES_FILE,
-    schema::{LitgptRecords, PromptStyle},
-    value::Field,
-};
 use datasets::{
     Split,
     examples::{MASKED, STARTS},
@@ -48,7 +42,13 @@ use job_types::tokens::{Dataset, Source, digest};
 use parking_lot::Mutex;
 use rayon::prelude::*;
 use serde::Serialize;
+use settings::{
+    Config,
+    schema::{LitgptRecords, PromptStyle},
+    value::Field,
+};
 use sha2::{Digest, Sha256};
+use startup::dataset::NOTES_FILE;
 
 use self::{
     batch::Batch,
@@ -178,7 +178,7 @@ pub fn prepared(
             .filter(|it| *it < max_len),
         litgpt: if reader > Reader::Third { config.sft.litgpt_records } else { None },
         sampling,
-        skips_padding: config.compaction().is_some(),
+        skips_padding: startup::dataset::compaction(config).is_some(),
         tp_times_cp,
     };
     let cache_key = |inputs: &[Input]| {

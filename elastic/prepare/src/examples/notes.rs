@@ -7,7 +7,7 @@ use std::{
 };
 
 use common::print::counted;
-use config::dataset::LONGEST_EXAMPLE;
+use startup::dataset::LONGEST_EXAMPLE;
 
 use super::{columns::Columns, escaped};
 use crate::{WARNING, records::Place};

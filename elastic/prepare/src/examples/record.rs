@@ -5,12 +5,10 @@
 mod report;
 
 use anyhow::{Context, Result, anyhow, bail};
+use chat::{Instruction, Prompter};
 use common::error::describe;
-use config::{
-    chat::{Instruction, Prompter},
-    schema::PromptStyle,
-};
 use minijinja::{Value, value::ValueKind};
+use settings::schema::PromptStyle;
 
 use super::{
     columns::{CHOSEN, Columns, REJECTED},

@@ -5,7 +5,7 @@
 use std::{cell::Cell, collections::BTreeSet, ops::Range};
 
 use anyhow::Result;
-use config::chat::{Endings, Rendered};
+use chat::{Endings, Rendered};
 use minijinja::Value;
 
 use super::{

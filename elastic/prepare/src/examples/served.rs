@@ -5,7 +5,7 @@
 use std::ops::Range;
 
 use anyhow::Result;
-use config::chat::{Prompter, Rendered, message};
+use chat::{Prompter, Rendered, message};
 use hub::tokenizer::Tokenizer;
 use minijinja::Value;
 

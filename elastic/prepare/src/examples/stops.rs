@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use config::chat::Prompter;
+use chat::Prompter;
 use hub::tokenizer::Tokenizer;
 
 pub(super) struct Stops<'a> {

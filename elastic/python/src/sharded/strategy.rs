@@ -85,7 +85,8 @@ impl Strategy for Shards {
         mesh: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<()> {
-        let model = trainer.config.cost_model(trainer.mesh).map_err(describe).map_err(fatal)?;
+        let model =
+            startup::cost::model(&trainer.config, trainer.mesh).map_err(describe).map_err(fatal)?;
         let machine =
             Machine::of(&Node::merge(ranks)).ok_or_else(|| fatal("a mesh has no ranks"))?;
         trainer.prepare_rounds(model, machine);

@@ -1,8 +1,9 @@
 //! The GPU cluster of `elastic chaos --simulate --gbit`, and the keys that a simulation ignores.
 
 use anyhow::{Context, Result, bail};
-use config::{Config, Origin, Resolved, gpu_machine, schema::Device};
 use layouts::cost::{GPUS, PER_GBIT, Speeds};
+use settings::{Config, Origin, schema::Device};
+use startup::{Resolved, machine::gpu_machine};
 use world::Hardware;
 
 use crate::{cli::ChaosArgs, command::preflight};
@@ -51,7 +52,7 @@ pub(super) fn of(args: &ChaosArgs, config: &Config, nodes: u32) -> Result<Option
     gpu.memory = flags.gpu_memory.unwrap_or(gpu.memory);
     let host_memory = flags.host_memory.or(flags.gpu.is_none().then_some(DEFAULT_HOST_GB));
     gpu.host_memory = host_memory.map_or(gpu.host_memory, |gb| gb / f64::from(ranks));
-    let mut costs = config.costs(mesh, gpu_machine(&gpu, ranks))?;
+    let mut costs = startup::cost::on_machine(&config, mesh, gpu_machine(&gpu, ranks))?;
     let gpu_bytes = costs.machine.gpu_bytes.unwrap_or(0);
     // `turn` is the compute time of one micro-batch.
     let Some(turn) = costs.model.turn.map(|turn| turn / flags.gpu_speed) else {
@@ -62,12 +63,17 @@ pub(super) fn of(args: &ChaosArgs, config: &Config, nodes: u32) -> Result<Option
     };
     costs.model.turn = Some(turn);
     if flags.as_script {
-        costs.model = config.as_script(&costs.model)?;
+        costs.model = startup::cost::as_script(&config, &costs.model)?;
     }
     costs.micro_batches = config.micro_batches().or(Some(flags.micro_batches * mesh.degree()));
     let fewest = config.elastic.min_nodes.saturating_mul(ranks).max(mesh.width());
-    config.check_usable_gpu_memory(preflight::mesh(&config, fewest)?, gpu_bytes).with_context(
-        || format!("the job must fit at elastic.min_nodes = {}", config.elastic.min_nodes),
-    )?;
+    startup::machine::check_usable_gpu_memory(
+        &config,
+        preflight::mesh(&config, fewest)?,
+        gpu_bytes,
+    )
+    .with_context(|| {
+        format!("the job must fit at elastic.min_nodes = {}", config.elastic.min_nodes)
+    })?;
     Ok(Some(Hardware { costs, speeds: Speeds { turn, link: gbit * PER_GBIT } }))
 }

@@ -33,15 +33,15 @@ pub(super) fn run(args: &ChaosArgs) -> Result<Exit, ExitError> {
     let run = RunArgs { config, dump_folder, overrides, ..RunArgs::default() };
     let simulated =
         args.simulation.simulate.then(|| args.simulation.gpu.unwrap_or(layouts::cost::GPUS[0]));
-    let context = config::Context {
+    let context = startup::Context {
         // The trial is a new job in a folder of its own.
         fresh: true,
         trains: true,
         is_trial: true,
-        hardware: config::Hardware::Planned(simulated),
+        hardware: startup::Hardware::Planned(simulated),
         ..Default::default()
     };
-    let loaded = config::Resolved::load_for(run.config.as_deref(), &run.keys(), context);
+    let loaded = startup::Resolved::load_for(run.config.as_deref(), &run.keys(), context);
     let mut resolved = loaded.map_err(ExitError::usage)?;
     args.json.iter().chain(&args.report).try_for_each(|path| check_output(path))?;
     if args.simulation.simulate {
@@ -51,7 +51,7 @@ pub(super) fn run(args: &ChaosArgs) -> Result<Exit, ExitError> {
         return simulate::run(args, &resolved);
     }
     resolved.notes.extend(super::worker::check_engine(&resolved.config)?);
-    resolved.config.choose_device().map_err(ExitError::usage)?;
+    startup::machine::choose_device(&mut resolved.config).map_err(ExitError::usage)?;
     resolved.notes.iter().for_each(|note| eprintln!("elastic: note: {note}"));
     let scenario = schedule::choose(args, &resolved.config)?;
     let bucket = schedule::bucket(args, &resolved.config, &scenario)?;

@@ -8,7 +8,7 @@ use chaos::{
     scenario::{Fault, Kind, MAX_FAULTS, Node, Phase},
     trace::Trace,
 };
-use config::{Config, schema::Reduction};
+use settings::{Config, schema::Reduction};
 
 use crate::cli::ChaosArgs;
 

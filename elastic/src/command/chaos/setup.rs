@@ -15,7 +15,8 @@ use std::{
 use anyhow::{Context, Result, bail};
 use chaos::{Experiment, Scenario, scenario::MAX_NODES};
 use common::process::die_with_launcher;
-use config::{Config, Origin, Resolved, schema::Reduction};
+use settings::{Config, Origin, schema::Reduction};
+use startup::Resolved;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
@@ -47,7 +48,7 @@ pub(super) fn prepare(
             scenario.nodes
         );
     }
-    config.check_start(nodes as u32, peak as u32)?;
+    startup::machine::check_start(config, nodes as u32, peak as u32)?;
     let gpus = if config.uses_gpus() {
         gpus::assign(peak as u32, workers, "--nodes")?
     } else {

@@ -15,14 +15,15 @@ use chaos::{
     scenario::{Fault, Kind, Time},
 };
 use common::exit::Exit;
-use config::{
-    Config, Resolved,
-    schema::{AsyncMode, PeerCopies},
-};
 use layouts::{Sharding, mesh::Parallel};
 use rayon::prelude::*;
 use serde::Serialize;
 use serde_json::json;
+use settings::{
+    Config,
+    schema::{AsyncMode, PeerCopies},
+};
+use startup::Resolved;
 use world::{
     Hardware, Micros, Settings,
     replay::{Change, MAX_NODES, Options, Pause, Replay, Replayed},

@@ -3,9 +3,15 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand};
-use config::schema::ExportDtype;
+use clap::{
+    Args, Subcommand,
+    builder::{PossibleValuesParser, TypedValueParser},
+};
 use layouts::model::Family;
+use settings::{
+    schema::ExportDtype,
+    value::{Field, Value},
+};
 
 use super::{average, hugging_face, torchtitan};
 
@@ -72,7 +78,7 @@ pub(in crate::command) enum CkptCommand {
         /// The new folder.
         target: PathBuf,
         /// Cast the adapters to this dtype.
-        #[arg(long, alias = "export_dtype", value_name = "TYPE")]
+        #[arg(long, alias = "export_dtype", value_name = "TYPE", value_parser = dtypes())]
         export_dtype: Option<ExportDtype>,
     },
     /// Convert a Hugging Face or LitGPT model to a DCP checkpoint to start training from.
@@ -86,7 +92,7 @@ pub(in crate::command) enum CkptCommand {
         /// The new file.
         target: PathBuf,
         /// Cast floating-point tensors to this dtype.
-        #[arg(long, alias = "export_dtype", value_name = "TYPE")]
+        #[arg(long, alias = "export_dtype", value_name = "TYPE", value_parser = dtypes())]
         export_dtype: Option<ExportDtype>,
     },
     /// Average the weights of several checkpoints.
@@ -124,7 +130,7 @@ pub(in crate::command) struct ToHfArgs {
     #[command(flatten)]
     pub model: HfModel,
     /// Cast floating-point tensors to this dtype.
-    #[arg(long, alias = "export_dtype", value_name = "TYPE")]
+    #[arg(long, alias = "export_dtype", value_name = "TYPE", value_parser = dtypes())]
     pub export_dtype: Option<ExportDtype>,
     /// Maximum size of a safetensors file.
     #[arg(long, alias = "max_shard_size", value_name = "BYTES", default_value_t = 5_000_000_000, value_parser = clap::value_parser!(u64).range(1..))]
@@ -145,7 +151,7 @@ pub(in crate::command) struct FromHfArgs {
     #[command(flatten)]
     pub model: HfModel,
     /// Cast floating-point tensors to this dtype.
-    #[arg(long, alias = "export_dtype", value_name = "TYPE")]
+    #[arg(long, alias = "export_dtype", value_name = "TYPE", value_parser = dtypes())]
     pub export_dtype: Option<ExportDtype>,
     /// Number of ranks to shard for, with one file per rank.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=65_536))]
@@ -170,6 +176,11 @@ pub(in crate::command) struct HfModel {
     /// Model size, as in model.flavor.
     #[arg(long, alias = "model_flavor", value_name = "NAME")]
     pub model_flavor: Option<String>,
+}
+
+pub(super) fn dtypes() -> impl TypedValueParser<Value = ExportDtype> {
+    PossibleValuesParser::new(ExportDtype::CHOICES)
+        .try_map(|name| ExportDtype::from_value(&Value::Text(name)).ok_or("no such type"))
 }
 
 #[cfg(test)]

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use config::schema::ExportDtype;
 use dcp::convert::{Progress, Report, Source, Tensor, average, cast, to_dcp_with};
 use layouts::model::Moe;
+use settings::schema::ExportDtype;
 
 use super::{
     Error, FILE_BYTES, Selected, convert::dtype, found, hugging_face::Model, is_checkpoint,
@@ -35,7 +35,7 @@ pub(in crate::command) struct AverageArgs {
     #[arg(long, value_name = "W,W,...", value_delimiter = ',', value_parser = weight)]
     weights: Vec<f64>,
     /// Cast floating-point tensors to this dtype.
-    #[arg(long, alias = "export_dtype", value_name = "TYPE")]
+    #[arg(long, alias = "export_dtype", value_name = "TYPE", value_parser = super::args::dtypes())]
     export_dtype: Option<ExportDtype>,
 }
 

@@ -9,7 +9,6 @@ use common::{
     exit::Exit,
     print::{bytes, counted, grouped},
 };
-use config::schema::ExportDtype;
 use dcp::{
     Checkpoint, Dtype,
     convert::{
@@ -20,6 +19,7 @@ use dcp::{
 use hub::saved::step_of;
 use job::validations::Score;
 use script_export::OMITTED;
+use settings::schema::ExportDtype;
 
 use super::{
     Error, average,

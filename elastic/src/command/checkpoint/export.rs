@@ -9,12 +9,12 @@ use std::{
 use actors::agent::restart::exclusively;
 use anyhow::{Context, Result};
 use common::{console, error::describe};
-use config::{Config, Field};
 use dcp::{
     Digest, Dir, Folder,
     convert::{Source, cast, to_dcp},
 };
 use hub::{CONFIG_FILE, folders::move_aside};
+use settings::{Config, value::Field};
 
 use super::{
     Error, FILE_BYTES, Lines, Selected,
@@ -96,7 +96,7 @@ fn export(mine: &Config) -> Result<Option<PathBuf>> {
     // A node that joined may have left the job's keys out.
     let config = match asks {
         true => Some(mine.clone()),
-        false => Config::recorded(&folder)
+        false => startup::earlier::recorded_job(&folder)
             .filter(|job| Format::of(job).is_some())
             .map(|job| mine.adopt(&job)),
     };

@@ -5,8 +5,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
+use chat::add_litgpt_style;
 use common::{console, error::describe};
-use config::{Config, Field, chat::add_litgpt_style, schema::ExportDtype};
 use dcp::convert::{
     self, Progress, Report, Source, Views, cast, to_dcp_with, to_safetensors_folder,
 };
@@ -20,6 +20,7 @@ use hub::{
     weights::{self, Names},
 };
 use layouts::model::{Family, Moe, Shape, hugging_face::Pretrained};
+use settings::{Config, schema::ExportDtype, value::Field};
 
 use super::{
     Error, Selected,
@@ -50,7 +51,7 @@ impl Model {
         let path = chosen(path)?;
         let source = opened(&path)?;
         let absolute = absolute_path(&path).unwrap_or_else(|_| path.clone());
-        let mut job = absolute.parent().and_then(Config::recorded);
+        let mut job = absolute.parent().and_then(startup::earlier::recorded_job);
         let weights = super::lora::merged(source, &absolute, job.as_mut())?;
         let mut files = assets::of_checkpoint(&absolute).map_err(about(&path))?;
         let recorded = job.as_ref().and_then(|job| job.model.hf_assets_path.as_deref());
@@ -99,7 +100,7 @@ impl Model {
     ) -> Result<Option<Shape>, Error> {
         let described = self.job.as_ref().and_then(|job| Some((job, job.description().ok()?)));
         let Some((job, model)) = described else { return Ok(None) };
-        config::model_json::check_exportable(&model).map_err(about(&self.path))?;
+        startup::model::config_json::check_exportable(&model).map_err(about(&self.path))?;
         update_files(job, &model, dtype, files);
         add_prompt_format(job, files);
         Ok(Some(model.shape))
@@ -122,7 +123,7 @@ impl Model {
             (&self.job, export_dtype, files.get_mut(CONFIG_FILE))
         {
             let mut config = hub::parse(file).map_err(about(&self.path))?;
-            config::model_json::set_dtype(&mut config, &dtype.text());
+            startup::model::config_json::set_dtype(&mut config, &dtype.text());
             *file = hub::pretty(&config);
         }
         let names = names(&shape, given)?;
@@ -221,7 +222,7 @@ pub(in crate::command) struct ToLitgptArgs {
     #[arg(long, alias = "hf_assets_path", value_name = "DIR")]
     pub(super) hf_assets_path: Option<PathBuf>,
     /// Cast floating-point tensors to this dtype.
-    #[arg(long, alias = "export_dtype", value_name = "TYPE")]
+    #[arg(long, alias = "export_dtype", value_name = "TYPE", value_parser = super::args::dtypes())]
     pub(super) export_dtype: Option<ExportDtype>,
     /// Leave out an expert bias that the format lacks. The export may then choose other experts.
     #[arg(long, alias = "drop_expert_bias")]
@@ -237,7 +238,7 @@ pub(super) fn to_litgpt(args: &ToLitgptArgs, progress: Progress<'_>) -> Result<R
         let yaml = config.and_then(|config| {
             let context = config["max_position_embeddings"].as_u64().unwrap_or(4096) as usize;
             let model = layouts::model::hugging_face::read(&config).map_err(anyhow::Error::msg)?;
-            config::model_json::litgpt_config(&model, context)
+            startup::model::config_json::litgpt_config(&model, context)
         });
         files.insert(litgpt::CONFIG_FILE.into(), yaml.map_err(about(&model.path))?.into_bytes());
         if let Some(Err(note)) = model.job.as_ref().map(|job| add_litgpt_style(job, &mut files)) {
@@ -298,7 +299,7 @@ fn with_given_assets(files: Assets, model: &HfModel) -> Result<Assets, Error> {
 }
 
 pub(super) fn add_prompt_format(job: &Config, files: &mut Assets) {
-    if let Err(note) = config::chat::add_prompt_format(job, files) {
+    if let Err(note) = chat::add_prompt_format(job, files) {
         console::err(&format!("elastic: note: {}", describe(note)));
     }
 }
@@ -327,7 +328,12 @@ fn update_files(job: &Config, model: &Pretrained, dtype: Option<ExportDtype>, fi
     let config = files
         .get(CONFIG_FILE)
         .and_then(|source| {
-            config::model_json::updated_config(source, model, (context, stated.is_some()), &dtype)
+            startup::model::config_json::updated_config(
+                source,
+                model,
+                (context, stated.is_some()),
+                &dtype,
+            )
         })
         .unwrap_or_else(|| hub::new_config(model, context, &dtype, tokenizer.as_ref()));
     files.insert(CONFIG_FILE.into(), config);

@@ -6,13 +6,14 @@ mod tokens;
 use std::{collections::BTreeSet, path::Path};
 
 use anyhow::{Context, anyhow};
-use config::{BASE_FOLDER, Config};
 use dcp::{
     Checkpoint, Dir, Dtype,
     convert::{self, Progress, Report, Source, Tensor, cast, to_safetensors, write_files},
 };
 use hub::{CONFIG_FILE, assets, is_commit, merged::Changes};
 use serde_json::{Value, json};
+use settings::{Config, schema::ExportDtype};
+use startup::model::BASE_FOLDER;
 
 pub(super) use self::names::with_peft_names;
 use super::{
@@ -21,7 +22,6 @@ use super::{
     hugging_face::about,
     newest, whole as absolute_path,
 };
-use config::schema::ExportDtype;
 
 /// Written last, so it marks an export as complete.
 pub(super) const ADAPTER_CONFIG: &str = hub::peft::CONFIG_FILE;
@@ -47,7 +47,7 @@ pub(super) fn merged(
         return Ok(Box::new(checkpoint));
     }
     let job = job.context(NO_JOB).map_err(about(path))?;
-    job.check_lora_export(/* merged */ true).map_err(about(path))?;
+    startup::model::check_lora_export(job, /* merged */ true).map_err(about(path))?;
     // Verify the small adapters now: the merge reads them without the conversion's checks.
     checkpoint.verify()?;
     let changes = Changes {
@@ -92,8 +92,9 @@ pub(super) fn to_peft(
             false => "it has no LoRA adapters: export it with `elastic ckpt to-hf`",
         })));
     }
-    let job = path.parent().and_then(Config::recorded).context(NO_JOB).map_err(&refused)?;
-    job.check_lora_export(/* merged */ false).map_err(&refused)?;
+    let job =
+        path.parent().and_then(startup::earlier::recorded_job).context(NO_JOB).map_err(&refused)?;
+    startup::model::check_lora_export(&job, /* merged */ false).map_err(&refused)?;
     let cure = "merge them with `elastic ckpt to-hf`";
     if let Some(base) = base_model(&job).filter(|base| hub::peft::is_adapter(Path::new(base))) {
         let why = format!("the job trained on top of the adapter {base}, which PEFT does not load");
@@ -101,7 +102,8 @@ pub(super) fn to_peft(
     }
     let keys = &job.checkpoint;
     if let Some(start) = keys.initial_load_path.as_ref().filter(|_| !keys.initial_load_in_hf) {
-        let earlier = newest(start.as_ref()).ok().and_then(|it| Config::recorded(it.parent()?));
+        let earlier =
+            newest(start.as_ref()).ok().and_then(|it| startup::earlier::recorded_job(it.parent()?));
         if earlier.is_some_and(|it| !it.uses_lora() && !it.checkpoint.create_seed_checkpoint) {
             let why =
                 format!("the adapters are for the weights of {start}, which PEFT does not load");
@@ -152,7 +154,7 @@ fn base_model(job: &Config) -> Option<&String> {
 
 fn adapter_config(job: &Config, modules: &[String], rank: u64, tokens: Value) -> String {
     // A short name would match the layers of routed experts too.
-    let is_dense = job.extensions().is_ok_and(|model| model.moe.is_none());
+    let is_dense = startup::model::extensions(job).is_ok_and(|model| model.moe.is_none());
     let modules =
         modules.iter().map(|name| name.rsplit('.').next().filter(|_| is_dense).unwrap_or(name));
     let model = &job.model;

@@ -1,12 +1,12 @@
 //! Runs the conversions of a job's final export on a model without data, before the job trains.
 
 use anyhow::{Context, Result};
-use config::Config;
 use dcp::{
     Dtype, Region,
     convert::{self, Source, Tensor, litgpt::to_litgpt},
 };
 use layouts::model::{Declaration, Moe, Outline};
+use settings::Config;
 
 use super::{Error, export::Format, hugging_face::with_hf_names, lora::with_peft_names};
 
@@ -20,16 +20,17 @@ pub(in crate::command) fn rehearse_export(config: &Config) -> Result<()> {
 
 fn rehearse(config: &Config, format: Format) -> Result<()> {
     if config.uses_lora() && format != Format::Dcp {
-        config.check_lora_export(/* merged */ format != Format::Peft)?;
+        startup::model::check_lora_export(config, /* merged */ format != Format::Peft)?;
     }
     let converted = match format {
         Format::Dcp | Format::MergedDcp => return Ok(()),
         Format::Peft => {
-            let adapters = Zeros::of(&config.trained_outline()?);
+            let adapters = Zeros::of(&startup::model::trained_outline(config)?);
             with_peft_names(config, &adapters, "".as_ref(), |_, _, _| Ok(()))
         }
         Format::HuggingFace | Format::Litgpt => {
-            let (names, model) = (config::weights::names(config)?, Zeros::of(&config.outline()?));
+            let (names, model) =
+                (startup::model::weights::names(config)?, Zeros::of(&config.outline()?));
             with_hf_names(&names, &model, None, |weights| match format {
                 Format::Litgpt => Ok(to_litgpt(weights).map(drop)?),
                 _ => Ok(()),

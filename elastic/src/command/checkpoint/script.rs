@@ -2,13 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use config::{Config, RESULT_FOLDER};
 use dcp::{
     Checkpoint, Dir, Folder,
     convert::{Progress, Report},
 };
 use hub::{CONFIG_FILE, saved::Saved};
 use script_export::{Description, Target};
+use settings::{Config, schema::ExportDtype};
+use startup::RESULT_FOLDER;
 
 use super::{
     Error,
@@ -16,7 +17,6 @@ use super::{
     hugging_face::about,
 };
 use crate::command::checkpoint::args::ToHfArgs;
-use config::schema::ExportDtype;
 
 /// The description in the checkpoint that `path` stands for, if a script has saved one.
 pub(in crate::command) fn described(path: &Path) -> Result<Option<Description>, Error> {

@@ -17,11 +17,12 @@ use std::{
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{ArgGroup, Args};
 use common::exit::Exit;
-use config::{Config, machine, schema::Device};
 use dcp::Dir;
 use job_types::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
+use settings::{Config, schema::Device};
+use startup::machine;
 use transport::{
     collective::{Gpu, Libraries},
     control::JoinToken,
@@ -160,14 +161,14 @@ impl<'a> Doctor<'a> {
             overrides: args.overrides.clone(),
             ..RunArgs::default()
         };
-        let resolved = config::Resolved::load(None, &keys.keys())?;
+        let resolved = startup::Resolved::load(None, &keys.keys())?;
         let mut config = resolved.config;
         // A machine whose GPUs do not work must fail its checks, and not pass on its CPUs.
         if super::machine::needs_gpus(&config) {
             config.elastic.device = Device::Cuda;
         }
         if config.uses_gpus() && !resolved.origins.contains_key("elastic.nproc_per_node") {
-            let gpus = config::machine::equal_gpus();
+            let gpus = startup::machine::equal_gpus();
             config.elastic.nproc_per_node = (gpus / standalone.unwrap_or(1)).max(1);
         }
         let token = args.cluster.token.clone().or_else(|| env::var("ELASTIC_TOKEN").ok());
@@ -435,7 +436,7 @@ impl<'a> Doctor<'a> {
 
     /// The user's `--section.key` arguments, without [`DERIVED_KEYS`] and their values.
     fn user_keys(&self) -> Vec<String> {
-        config::Keys(&self.args.overrides).filter(|key| !DERIVED_KEYS.contains(&key))
+        settings::Keys(&self.args.overrides).filter(|key| !DERIVED_KEYS.contains(&key))
     }
 
     fn output(&self, name: &str) -> PathBuf {
@@ -488,7 +489,7 @@ fn without_p2p(verdict: &Verdict, ranks: u32) -> Line {
 
 /// The `keys`, with `others` in place of those of the same name. A job refuses a repeated key.
 fn overridden(keys: &[String], others: &[String]) -> Vec<String> {
-    let kept = config::Keys(keys).filter(|key| config::Keys(others).get(key).is_none());
+    let kept = settings::Keys(keys).filter(|key| settings::Keys(others).get(key).is_none());
     [kept, others.to_vec()].concat()
 }
 

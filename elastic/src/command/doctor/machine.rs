@@ -1,7 +1,8 @@
 //! The checks of a machine's GPUs, and of what NCCL needs beside them.
 
 use anyhow::{Context, anyhow, bail};
-use config::{Config, driver, python, schema::Device};
+use settings::{Config, schema::Device};
+use startup::{machine::driver, python};
 use transport::collective::{Gpu, Libraries};
 
 use super::{Finding, ask, last_line};
@@ -18,7 +19,7 @@ pub(super) fn needs_gpus(config: &Config) -> bool {
     match config.elastic.device {
         Device::Cuda => true,
         Device::Cpu => false,
-        _ => config::machine::has_gpu() || driver::failure().is_some(),
+        _ => startup::machine::has_gpu() || driver::failure().is_some(),
     }
 }
 

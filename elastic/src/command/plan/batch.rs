@@ -3,7 +3,7 @@
 //! The sizes go into the job file. `elastic run` never changes them, so the results do not depend on
 //! the nodes that are present.
 
-use config::Config;
+use settings::Config;
 
 use super::{Input, Options, summary};
 use crate::{

@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use config::{Config, gpu_machine, planned_gpu};
 use layouts::{
     cost::{Conditions, Costs, Evaluation, GPUS, GpuModel, HEADROOM, PER_GBIT, Speeds},
     estimate::{Rates, StepTime},
     mesh::Mesh,
 };
+use settings::Config;
+use startup::machine::{gpu_machine, planned_gpu};
 
 use super::{InstanceType, Table, size};
 use crate::{
@@ -113,8 +114,10 @@ impl ClusterArgs {
         let host_memory = self.host_memory.or(known.map(|it| it.host_memory));
         let known_gbit = self.gbit.or(known.map(|it| it.gbit));
         let gbit = known_gbit.or(self.instance_type.as_ref().map(|_| CLOUD_GBIT));
-        let mut machine =
-            gpu.map_or_else(|| config.planned_machine(), |gpu| gpu_machine(&gpu, ranks));
+        let mut machine = gpu.map_or_else(
+            || startup::machine::planned_machine(config),
+            |gpu| gpu_machine(&gpu, ranks),
+        );
         machine.host_bytes =
             host_memory.map_or(machine.host_bytes, |gb| (gb * 1e9 / on_node) as u64);
         machine.rates.network = gbit.map_or(Rates::H100.network, |gbit| gbit * PER_GBIT / on_node);
@@ -122,7 +125,7 @@ impl ClusterArgs {
         if machine.zones > args.nodes {
             bail!("--zones {} exceeds --nodes {}: lower it", machine.zones, args.nodes);
         }
-        let mut costs = config.costs(mesh, machine)?;
+        let mut costs = startup::cost::on_machine(config, mesh, machine)?;
         // Shorter examples lower `turn`, the estimated seconds of compute for one micro-batch.
         if let Some((lengths, kernels)) = lengths.as_ref().zip(costs.model.kernels.as_mut()) {
             kernels.fill = Some(lengths.fill(costs.model.run.turns(mesh), mesh.degree()));

@@ -118,7 +118,7 @@ pub(super) fn starter(
     [nodes, max]: [u32; 2],
     workers: Option<u32>,
     cluster: ClusterArgs,
-) -> Result<config::Config> {
+) -> Result<settings::Config> {
     let options = Options {
         cluster,
         data: Some(data.into()),
@@ -186,7 +186,7 @@ fn one_size(input: &Input, options: &Options) -> Result<String> {
     }
     let (run, mesh) = (&planned.costs.model.run, planned.layout.mesh);
     let has_spare_node = mesh.ranks() + args.gpus_per_node <= largest_mesh.ranks();
-    let warning = config.node_loss_warning(args.nodes, ranks, run.micro_batches);
+    let warning = startup::cost::node_loss_warning(config, args.nodes, ranks, run.micro_batches);
     if let Some(warning) = warning
         && !has_spare_node
         && !config.is_script()
@@ -233,7 +233,7 @@ fn one_size(input: &Input, options: &Options) -> Result<String> {
     Ok(summary + &details + &next.unwrap_or_default())
 }
 
-fn warn_of_waste(config: &config::Config, totals: &Totals) {
+fn warn_of_waste(config: &settings::Config, totals: &Totals) {
     let costly = totals.validation.filter(|it| it.share > job::validations::COSTLY_SHARE);
     let validation = costly.map(|it| validation::warning(config, it.share));
     for warning in totals.epochs_warning(config).into_iter().chain(validation) {

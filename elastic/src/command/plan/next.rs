@@ -1,7 +1,7 @@
 //! The command that follows a plan for a machine type.
 
 use common::print::quoted;
-use config::{Config, Keys};
+use settings::{Config, Keys};
 
 use super::{Input, Options, input};
 

@@ -1,7 +1,7 @@
 //! Estimates for `elastic plan` whether a job can rescue its state within a preemption notice: by a
 //! handover, which sends the leaving nodes' shards to the others, or by saving a checkpoint.
 
-use config::Config;
+use settings::Config;
 
 use super::{Planned, Table, size};
 

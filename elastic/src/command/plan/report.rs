@@ -1,9 +1,10 @@
 //! The table and the JSON of `elastic plan` for a built-in model. A rank's `turns` are the
 //! micro-batches that it runs in a step, and a `round` is a group of them that runs together.
 
-use config::{Config, Field, memory_parts};
 use layouts::estimate::{best_interval, goodput, tree_cost};
 use serde_json::json;
+use settings::{Config, value::Field};
+use startup::machine::memory_parts;
 
 use super::{
     Planned, Table,
@@ -47,7 +48,7 @@ pub(super) fn figures(
         "micro_batches_per_round": layout.round,
         "recomputes_activations": layout.recomputes,
         "device_bytes_per_rank": layout.peak.total() as u64,
-        "nccl_bytes_per_rank": config.uses_gpus().then(|| config.nccl_bytes(mesh) as u64),
+        "nccl_bytes_per_rank": config.uses_gpus().then(|| startup::machine::nccl_bytes(config, mesh) as u64),
         "sent_bytes_per_step": layout.traffic.total() as u64,
         "bytes_between_nodes_per_step": layout.bytes_between_nodes() as u64,
         "bytes_between_zones_per_step": layout.bytes_between_zones() as u64,
@@ -77,7 +78,7 @@ fn model_rows(table: &mut Table, config: &Config, planned: &Planned) {
     let mesh = planned.layout.mesh;
     let parameters = config.footprint().map_or(0, |model| model.parameters);
     table.row("model", format!("{} parameters", grouped(parameters as u64)));
-    if let Some(text) = config.describe_experts() {
+    if let Some(text) = startup::cost::describe_experts(config) {
         table.row("experts", text);
     }
     if let Some(frozen) = &model.frozen {
@@ -141,8 +142,10 @@ fn memory_rows(table: &mut Table, config: &Config, planned: &Planned) {
     if config.uses_gpus() {
         table.breakdown("GPU memory per rank", &memory_parts(memory));
         table.breakdown("host memory per rank", &model.host_parts(mesh));
-        table
-            .row("NCCL's GPU buffers", format!("about {} per rank", size(config.nccl_bytes(mesh))));
+        table.row(
+            "NCCL's GPU buffers",
+            format!("about {} per rank", size(startup::machine::nccl_bytes(config, mesh))),
+        );
     } else {
         table.breakdown("host memory per rank", &memory_parts(memory));
     }
@@ -164,7 +167,7 @@ fn traffic_rows(table: &mut Table, config: &Config, planned: &Planned) {
     let has_experts = config.expert_batches() > 1;
     let tensor = if has_experts { "expert parallel (EP)" } else { "tensor parallel (TP)" };
     table.part(tensor, traffic.tensor);
-    if !run.sharding.cuts_gradients() && !config.gpu_options().fast_reduction {
+    if !run.sharding.cuts_gradients() && !startup::cost::gpu_options(config).fast_reduction {
         let cost = tree_cost(run.micro_batches, mesh.degree());
         table.row("  ordered reduction", format!("{cost:.2} times the bytes of a ring all-reduce"));
     }

@@ -1,8 +1,8 @@
 //! `elastic plan` for a script that calls `elastic.fit`.
 
 use anyhow::Result;
-use config::{Config, ScriptSizes};
 use serde_json::json;
+use settings::{Config, ScriptSizes};
 
 use super::{Planned, Table, notice::NoticeEstimate, size, summary::Verdict};
 use crate::{cli::PlanArgs, command::grouped};
@@ -72,7 +72,7 @@ pub(super) fn text(args: &PlanArgs, config: &Config, planned: &Planned) -> Resul
     let mut table = Table::default();
     let (all, trained) = (grouped(sizes.parameters), grouped(sizes.trained));
     table.row("model", format!("{all} parameters, {trained} trained"));
-    let generates = crate::command::usage::rollout_steps(config) > 0;
+    let generates = config.rollout_steps() > 0;
     let sharding = match sizes.units {
         0 if generates || sizes.activations.is_some() => "none".into(),
         0 => "none (pass shard=True in the script)".into(),

@@ -2,8 +2,8 @@
 
 use anyhow::{Result, bail};
 use common::error::describe;
-use config::Config;
 use serde::Serialize;
+use settings::Config;
 
 use super::{
     Input, Options, Planned, Table, Totals,
@@ -143,7 +143,7 @@ pub(super) fn plan(input: &Input, max: u32, options: &Options) -> Result<Sizes> 
             ..Row::default()
         };
         let prints_notes = false;
-        let planned = match config.check_pipelines(nodes).and(mesh) {
+        let planned = match startup::cost::check_pipelines(config, nodes).and(mesh) {
             Ok(mesh) => options.cluster.plan(&args, config, mesh, lengths.clone(), prints_notes)?,
             Err(error) => {
                 rows.push(refused(describe(error)));

@@ -8,7 +8,7 @@ fn plan_of(arguments: &[&str]) -> Result<String, String> {
     let words =
         Vec::from_iter(["elastic", "plan"].iter().chain(arguments).map(ToString::to_string));
     // `parse` only prints clap's errors.
-    let (flags, _) = config::split_arguments(words.clone());
+    let (flags, _) = settings::split_arguments(words.clone());
     command_line().try_get_matches_from(flags).map_err(|error| error.to_string())?;
     let Ok(Command::Plan(plan)) = parse(&words, &|_| None) else { panic!("no plan") };
     text(*plan).map_err(describe)

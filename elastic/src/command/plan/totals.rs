@@ -2,9 +2,9 @@
 
 use std::{ops::Range, path::Path};
 
-use config::{Config, schema::ExportDtype};
 use datasets::{Mixture, mixture};
 use serde::Serialize;
+use settings::{Config, schema::ExportDtype};
 
 use super::{
     Input, Planned, Table,

@@ -4,13 +4,13 @@
 
 use actors::agent::{Ended, Outcome};
 use common::{console, exit::Exit};
-use config::Config;
 use job::{
     failure::FailureKind,
     overview::Overview,
     state::{JobState, Phase, Standing, StopCause},
 };
 use job_types::NodeId;
+use settings::Config;
 
 use super::{
     machine::signals::Received,

@@ -36,8 +36,9 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use common::{console, exit::Exit};
-use config::{Config, python, python_module};
 use job_types::NodeId;
+use settings::Config;
+use startup::{python, python_module};
 
 use super::fail;
 use crate::{cli::RunArgs, command::ExitError, launch::role};

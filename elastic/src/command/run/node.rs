@@ -5,7 +5,8 @@ use std::path::Path;
 use actors::agent::{Options, folder::preparing::announced};
 use anyhow::Result;
 use common::{console, exit::Exit};
-use config::{Config, Resolved};
+use settings::Config;
+use startup::Resolved;
 use transport::collective::nccl_interface;
 
 use super::{
@@ -87,7 +88,7 @@ fn prepare_start(args: &RunArgs, resolved: &Resolved, options: &Options) -> Resu
     }
     if options.founds {
         let download = || {
-            initial::prefetch(config, || config::Start::read(config, false))?;
+            initial::prefetch(config, || startup::Start::read(config, false))?;
             super::start::fitted::check_head(resolved)?;
             initial::replace_purged(config)
         };
@@ -125,7 +126,7 @@ fn choose_batch(config: &Config, size: Option<Size>, options: &mut Options) -> O
 /// Starts the logs in the node's folder, and records its GPUs and whether its token was given.
 fn prepare_folder(args: &RunArgs, config: &Config, folder: &Path) -> Result<(), Exit> {
     logs::start(folder).map_err(|error| unfit::exit(config, usage_error(error)))?;
-    usage::record_gpus(folder, if config.uses_gpus() { config::machine::gpu_count() } else { 0 });
+    usage::record_gpus(folder, if config.uses_gpus() { startup::machine::gpu_count() } else { 0 });
     if args.token.is_some() && !role().group().is_some_and(|group| group.has_generated_token) {
         join_line::mark_given(folder).map_err(usage_error)?;
     }

@@ -6,12 +6,13 @@ use std::path::Path;
 use actors::agent::folder::preparing::announced;
 use anyhow::ensure;
 use common::{console, error::describe, exit::Exit};
-use config::{Config, Field, Resolved, driver::CPU_ADVICE, schema::Device};
+use settings::{Config, schema::Device, value::Field};
+use startup::{Resolved, machine::driver::CPU_ADVICE};
 use transport::control::JoinToken;
 
 use super::{
     machine::{gpus, unfit},
-    start::{dataset, fresh, initial},
+    start::{dataset, fresh, initial, stages},
     usage_error,
 };
 use crate::{
@@ -62,9 +63,10 @@ pub(super) fn load(args: &RunArgs) -> Result<Resolved, Exit> {
     if let Some(group) = role().group() {
         resolved.config.elastic.device = if group.uses_gpus { Device::Cuda } else { Device::Cpu };
     } else {
-        let chosen = resolved.config.choose_device().and_then(|()| check_stays_on_gpus(&resolved));
+        let chosen = startup::machine::choose_device(&mut resolved.config)
+            .and_then(|()| check_stays_on_gpus(&resolved));
         chosen.map_err(|error| machine_error(args, &resolved.config, usage_error(error)))?;
-        resolved.notes.extend(resolved.config.cpu_precision_note());
+        resolved.notes.extend(startup::machine::cpu_precision_note(&resolved.config));
         if resolved.config.training.enable_cpu_offload && !resolved.config.uses_gpus() {
             resolved.notes.push("training.enable_cpu_offload has no effect on the CPU".into());
         }
@@ -90,8 +92,7 @@ pub(super) fn check(args: &RunArgs, resolved: &Resolved) -> Result<(), Exit> {
     let config = &resolved.config;
     preflight::check(resolved).map_err(usage_error)?;
     preflight::check_group(config, args.standalone).map_err(usage_error)?;
-    config
-        .check_health_command()
+    startup::machine::check_health_command(config)
         .map_err(|error| machine_error(args, config, usage_error(error)))?;
     if let Some(token) = &args.token {
         token.parse::<JoinToken>().map_err(usage_error)?;
@@ -107,7 +108,7 @@ pub(super) fn prepare_data(args: &RunArgs, resolved: &mut Resolved) -> Result<()
             *resolved = applied;
             return Ok(());
         }
-        dataset::prepare(resolved, args.standalone)
+        stages::prepare(resolved, args.standalone)
     };
     announced("preparing the data", || is_awaited(args).then_some(folder), prepare)
         .map_err(|error| machine_error(args, &resolved.config, error.report()))?;

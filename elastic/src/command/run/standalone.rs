@@ -4,8 +4,8 @@ use std::{fs, io, path::Path};
 
 use anyhow::{Context, Result, anyhow};
 use common::exit::Exit;
-use config::Resolved;
 use job_types::NodeId;
+use startup::Resolved;
 
 use super::{
     machine::{gpus, preemption, unfit},
@@ -28,7 +28,7 @@ pub(super) fn run(args: &RunArgs, resolved: &Resolved, nodes: u32) -> Result<Exi
     let config = &resolved.config;
     let first = NodeId::new("n1").expect("a valid name");
     let gpus = gpus::assign(args, config, &first, nodes, config.elastic.nproc_per_node)?;
-    config.check_start(nodes, nodes).map_err(usage_error)?;
+    startup::machine::check_start(config, nodes, nodes).map_err(usage_error)?;
     dataset::check(config).map_err(|refusal| unfit::cannot_train(args, config, &first, refusal))?;
     super::start::disk::check(resolved).map_err(usage_error)?;
     watch::check_trackers(resolved).map_err(usage_error)?;

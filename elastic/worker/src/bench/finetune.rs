@@ -9,7 +9,6 @@ use std::{
 use anyhow::{Context, Result};
 use clap::Args;
 use common::{exit::Exit, scratch::Scratch};
-use config::Config;
 use job_types::tokens::{Header, TRAIN_FILE, Width};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -73,7 +72,7 @@ fn compare(title: &str, model: &Value, lora_r: u32, arguments: &Arguments) -> Re
         let paths = ["model.pretrained", "training.dataset_path", "job.dump_folder"]
             .map(|key| format!("--{key}={}", folder.display()));
         let keys: Vec<_> = keys.split(' ').map(String::from).chain(paths).collect();
-        Group::ours(name, &Config::load(None, &keys)?, /* ranks */ 1, &["--watch"])
+        Group::ours(name, &startup::load(None, &keys)?, /* ranks */ 1, &["--watch"])
     };
     let mut python = Command::new(&arguments.python);
     python.args(["-c", SCRIPT]).arg(folder).args([lora_r.to_string(), seq_len.to_string()]);

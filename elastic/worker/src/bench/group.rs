@@ -10,8 +10,8 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use config::Config;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use settings::Config;
 
 /// They end with this.
 pub(super) struct Group {

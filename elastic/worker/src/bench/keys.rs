@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use config::Resolved;
 use parking_lot::Mutex;
+use startup::Resolved;
 
 /// The keys that a benchmark uses, as space-separated prefixes. The last prefix that matches a key
 /// decides. A prefix that starts with `!` excludes the key.

@@ -37,7 +37,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
     for &ranks in ranks {
         let mesh = config.parallel().fit(config.sharding(), ranks, config.micro_batches());
         let mesh = mesh.ok_or_else(|| format!("no mesh of {ranks} ranks"))?;
-        let (state_bytes, planned_bytes) = config.planned_bytes(mesh)?;
+        let (state_bytes, planned_bytes) = startup::cost::planned_bytes(&config, mesh)?;
         let (_, seen) =
             Group::ours("elastic", &config, ranks as usize, &["--watch"])?.steps(STEPS)?;
         let row = Row {

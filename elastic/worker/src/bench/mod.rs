@@ -25,7 +25,8 @@ use std::{
 
 use clap::{Args, Subcommand};
 use common::{error::describe, exit::Exit};
-use config::{Config, Resolved};
+use settings::Config;
+use startup::Resolved;
 
 use crate::dataset;
 

@@ -17,12 +17,13 @@ use std::{
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
 use common::scratch::Scratch;
-use config::{Config, Resolved};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
 use serde::Serialize;
+use settings::Config;
+use startup::Resolved;
 
 use super::{
     Failure, Job,

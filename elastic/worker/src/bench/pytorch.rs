@@ -3,11 +3,11 @@
 use std::{path::Path, process::Command};
 
 use anyhow::{Context, Result};
-use config::{Config, schema::ComputePrecision};
 use serde_json::json;
+use settings::{Config, schema::ComputePrecision};
 
 use super::group::Group;
-use crate::settings;
+use crate::engine_config;
 
 /// The models, as they judge our checkpoints too.
 const MODELS: &str = include_str!("models.py");
@@ -60,7 +60,7 @@ pub(super) fn start(
     };
     file("step.py", SCRIPT)?;
     file("models.py", MODELS)?;
-    let shape = settings::shape(config)?;
+    let shape = engine_config::shape(config)?;
     let own = shape.outline()?.parameters().into_iter().filter(|param| param.tied.is_none());
     let parameters: Vec<_> = own.map(|param| (param.name, param.shape)).collect();
     let training = &config.training;

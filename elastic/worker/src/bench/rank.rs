@@ -11,7 +11,6 @@ use std::{
 
 use anyhow::{Context, Result};
 use clap::Args;
-use config::{Config, machine};
 use engine::{Device, Engine};
 use job_types::{
     Era, Generation, JobId, NodeId, Token,
@@ -19,11 +18,13 @@ use job_types::{
     shares::Shares,
 };
 use layouts::peers::Host;
+use settings::Config;
+use startup::machine;
 use transport::collective::{AbortHandle, Communicator, Listener, MeshSpec, Solo};
 use uuid::Uuid;
 
 use super::group::Seen;
-use crate::settings::engine_config;
+use crate::engine_config::engine_config;
 
 /// Arguments of a rank.
 #[derive(Clone, Debug, Args)]
@@ -64,21 +65,27 @@ pub(super) fn run(arguments: &Arguments) -> Result<()> {
     let token = Token { job: JobId(Uuid::nil()), era: Era(0), generation: Generation(1) };
     let mut comm = connect(token, rank)?;
     // libtorch is awake after this, and has what it needs without any state.
-    engine::canary_digest(Device::Host, engine::config::Dtype::Float32)?;
+    engine::canary_digest(Device::Host, settings::schema::ComputePrecision::Float32)?;
     let mut engine = Engine::new(engine_config(&config, micro_batches, None)?)?;
     let shares = Shares::even(micro_batches, mesh.degree());
     let watch = watch.then(Watch::start);
     engine.enter(token, rank, mesh.width(), &shares)?;
     let node = NodeId::new(format!("n{rank}"))?;
-    let host = config.host(node, mesh)?;
+    let host = startup::machine::host(&config, node, mesh)?;
     if config.recomputes_automatically() {
-        let costs = config.costs(mesh, config.planned_machine())?;
+        let costs =
+            startup::cost::on_machine(&config, mesh, startup::machine::planned_machine(&config))?;
         let layout = costs.price(mesh);
         engine::recompute_activations(&mut engine, layout.recomputes, costs.short_length(&layout));
     }
     if resilient {
         let deadline = Instant::now() + LIMIT;
-        engine.introduce_with(&mut *comm, &host, &config.peer_policy(), deadline)?;
+        engine.introduce_with(
+            &mut *comm,
+            &host,
+            &startup::machine::peer_policy(&config),
+            deadline,
+        )?;
     }
     if !joins || rank + 1 < comm.size() {
         engine.try_initialize()?;

@@ -79,7 +79,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
         for change in vs {
             let changed = [overrides, &[format!("--{change}")]].concat();
             let changed = job.load(&changed, &[&fixed], &[ENGINE])?;
-            let sizes = |of: &config::Config| {
+            let sizes = |of: &settings::Config| {
                 (
                     of.micro_batches(),
                     of.training.local_batch_size,
@@ -100,7 +100,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
         // PyTorch's side knows the models that come with the engine, and spreads Llama.
         let name = &*config.model.name.0;
         let known = if *ranks == 1 { NAMES.contains(&name) } else { name == "llama3" };
-        let known = known && config.extensions()? == Default::default();
+        let known = known && startup::model::extensions(&config)? == Default::default();
         if let Some(python) = python.as_ref().filter(|_| known) {
             for how in peers {
                 groups.push((pytorch::start(python, folder.path(), &config, how, *ranks)?, part));

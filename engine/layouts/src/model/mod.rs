@@ -4,11 +4,13 @@
 //! an architecture declares its parameters, unit by unit: an [`Outline`]. A [`Footprint`] is
 //! what a mesh has to know of a model, whoever wrote it. A [`Family`] describes a built-in one.
 
+mod attention;
 mod deepseek_v3;
 mod dimension;
-pub mod extensions;
+mod extensions;
 mod family;
 mod features;
+mod float8;
 mod footprint;
 mod gemma2;
 mod gemma3;
@@ -20,33 +22,34 @@ mod layers;
 mod llama2;
 mod llama3;
 mod llama4;
+mod lora;
 mod mistral;
 mod mixtral;
+mod moe;
 mod olmo3;
 mod outline;
 mod phi3;
 mod qwen2;
 mod qwen3;
 mod qwen3_moe;
+mod scales;
 mod smollm3;
 pub mod variant;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::{
-    dimension::Dimension,
-    extensions::{LongRope, Scales},
-    variant::Variant,
-};
-pub use extensions::{
-    Attention, BaseFormat, ClampedSwiglu, Extensions, Float8, Float8Recipe, Latent, Local, Lora,
-    Moe, Scores, Temperature, Yarn,
-};
+pub(crate) use self::{dimension::Dimension, variant::Variant};
+pub use attention::{Attention, Latent, Local, LongRope, Temperature, Yarn};
+pub use extensions::{Extensions, expert_batches};
 pub use family::{Block, FAMILIES, Family};
 pub use features::Features;
+pub use float8::{Float8, Float8Recipe, check_float8_shards};
 pub use footprint::{Elements, Footprint};
 pub use llama3::LLAMA_3_1;
+pub use lora::{BaseFormat, Lora, set_lora_tokens};
+pub use moe::{ClampedSwiglu, Moe, Scores};
 pub use outline::{Declaration, Facts, Initial, Outline, Split};
+pub use scales::Scales;
 
 /// The sizes of a decoder. Field names are torchtitan's model arguments.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

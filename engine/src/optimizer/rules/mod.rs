@@ -9,6 +9,7 @@ use std::fmt::Debug;
 
 use dcp::Value;
 use job_types::optimizer::ParamGroup;
+use settings::{schema, value::Field};
 use shards::{
     layout::{Layout, Param},
     optimizer::{
@@ -59,7 +60,7 @@ pub(crate) trait MatrixRule {
 
 /// The inputs for choosing one parameter's optimizer.
 struct Settings<'a> {
-    config: &'a config::Optimizer,
+    config: &'a schema::Optimizer,
     param: &'a Param,
     group: Option<&'a ParamGroup>,
     hyperparameters: Hyperparameters,
@@ -85,33 +86,32 @@ pub(crate) struct Chosen {
 }
 
 impl Optimizers {
-    pub(crate) fn new(config: &config::Optimizer, layout: &Layout) -> Result<Self, config::Error> {
+    pub(crate) fn new(config: &schema::Optimizer, layout: &Layout) -> Result<Self, config::Error> {
         let invalid = |key, value, rule| config::Error::Invalid { key, value, rule };
         type Choose<'a> = &'a dyn Fn(&mut Settings) -> Box<dyn Optimizer>;
-        let (state, choose): (_, Choose) = match shards::optimizer::element_wise::find(&config.name)
-        {
-            Some(row @ &shards::optimizer::element_wise::Row { build: Some(build), .. }) => (
-                // SGD's checkpoints and digests have a second moment of zeros.
-                if row.name == "SGD" { MOMENTS } else { row.state },
-                &move |settings| Box::new(build(&settings.hyperparameters)),
-            ),
-            // A matrix's momentum is its first moment, and its second stays zero.
-            Some(row) if row.name == "Muon" => (MOMENTS, &muon::choose),
-            _ => {
-                let rule = "there is no such optimizer".into();
-                return Err(invalid("optimizer.name", config.name.clone(), rule));
-            }
-        };
-        let (params, groups) = (layout.lane(0), &config.param_groups);
+        let (state, choose): (_, Choose) =
+            match shards::optimizer::element_wise::find(&config.name.text()) {
+                Some(row @ &shards::optimizer::element_wise::Row { build: Some(build), .. }) => (
+                    // SGD's checkpoints and digests have a second moment of zeros.
+                    if row.name == "SGD" { MOMENTS } else { row.state },
+                    &move |settings| Box::new(build(&settings.hyperparameters)),
+                ),
+                // A matrix's momentum is its first moment, and its second stays zero.
+                Some(row) if row.name == "Muon" => (MOMENTS, &muon::choose),
+                _ => {
+                    let rule = "there is no such optimizer".into();
+                    return Err(invalid("optimizer.name", config.name.text(), rule));
+                }
+            };
+        let unfit = |why| invalid("optimizer.param_groups", config.param_groups.text(), why);
+        let groups = config.groups().map_err(|why| unfit(why.to_string()))?;
+        let params = layout.lane(0);
         let names: Vec<_> = params.iter().map(Param::key).collect();
-        let groups = ParamGroup::assign(groups, &names).map_err(|why| {
-            let patterns = Vec::from_iter(groups.iter().map(|group| &group.pattern));
-            invalid("optimizer.param_groups", format!("{patterns:?}"), why)
-        })?;
+        let groups = ParamGroup::assign(&groups, &names).map_err(unfit)?;
         let choose = |(param, group): (&Param, Option<&ParamGroup>)| {
             let usual = if param.decay { config.weight_decay } else { 0.0 };
             let weight_decay = group.and_then(|group| group.weight_decay).unwrap_or(usual);
-            let config::Optimizer { lr, beta1, beta2, eps, momentum, .. } = *config;
+            let schema::Optimizer { lr, beta1, beta2, eps, momentum, .. } = *config;
             let hyperparameters =
                 Hyperparameters { betas: (beta1, beta2), eps, weight_decay, momentum };
             let mut settings = Settings { config, param, group, hyperparameters, lr };

@@ -8,7 +8,7 @@
 //! the same bits at every offset, and on CPUs and GPUs (TRAJ-1).
 
 use dcp::Value;
-use job_types::optimizer::MuonOptions;
+use settings::{schema::AdjustLr, value::Field};
 use tch::{Kind, Tensor};
 
 use super::{Buffers, ElementWise, MatrixRule, Optimizer, Settings, Update};
@@ -21,7 +21,10 @@ const EPS: f64 = 1e-7;
 
 #[derive(Debug)]
 struct Muon {
-    options: MuonOptions,
+    momentum: f64,
+    nesterov: bool,
+    ns_steps: u32,
+    adjust_lr: AdjustLr,
     weight_decay: f64,
     /// The factor on the learning rate for this shape.
     adjustment: f64,
@@ -29,19 +32,27 @@ struct Muon {
 
 pub(super) fn choose(settings: &mut Settings) -> Box<dyn Optimizer> {
     let Settings { param, group, hyperparameters, .. } = *settings;
-    let options = settings.config.muon;
+    let options = settings.config;
     // The biases of stacked experts have two dimensions too.
     let is_layer_weight = param.key().starts_with("layers.") && !param.key().ends_with("bias");
     match param.declared_shape()[..] {
         [.., rows, columns]
             if is_layer_weight && param.whole.len() == 2 && group.is_none_or(|of| of.muon) =>
         {
-            settings.lr = options.lr.unwrap_or(settings.lr);
-            let adjustment = match options.match_rms_adamw {
-                true => 0.2 * (rows.max(columns) as f64).sqrt(),
-                false => (rows as f64 / columns as f64).max(1.0).sqrt(),
+            settings.lr = options.muon_lr.unwrap_or(settings.lr);
+            let adjustment = match options.muon_adjust_lr_fn {
+                // With this factor, AdamW's learning rate suits Muon (arXiv 2502.16982).
+                AdjustLr::MatchRmsAdamW => 0.2 * (rows.max(columns) as f64).sqrt(),
+                AdjustLr::Original => (rows as f64 / columns as f64).max(1.0).sqrt(),
             };
-            Box::new(Muon { options, weight_decay: hyperparameters.weight_decay, adjustment })
+            Box::new(Muon {
+                momentum: options.muon_momentum,
+                nesterov: options.muon_nesterov,
+                ns_steps: options.muon_ns_steps,
+                adjust_lr: options.muon_adjust_lr_fn,
+                weight_decay: hyperparameters.weight_decay,
+                adjustment,
+            })
         }
         _ => Box::new(ElementWise::adam(&hyperparameters, /* decoupled */ true)),
     }
@@ -55,18 +66,17 @@ impl Muon {
         momentum: &mut Tensor,
         gradient: &mut Tensor,
     ) -> Result<(), Error> {
-        for factor in [update.scale.into(), update.clip.into(), 1.0 - self.options.momentum] {
+        for factor in [update.scale.into(), update.clip.into(), 1.0 - self.momentum] {
             _ = gradient.f_mul_scalar_(factor)?;
         }
-        _ = momentum.f_mul_scalar_(self.options.momentum)?.f_add_(gradient)?;
+        _ = momentum.f_mul_scalar_(self.momentum)?.f_add_(gradient)?;
         Ok(())
     }
 }
 
 impl Optimizer for Muon {
     fn options(&self) -> Vec<(&'static str, Value)> {
-        let MuonOptions { momentum, nesterov, ns_steps, match_rms_adamw, .. } = self.options;
-        let adjust = if match_rms_adamw { "match_rms_adamw" } else { "original" };
+        let Self { momentum, nesterov, ns_steps, adjust_lr, .. } = *self;
         vec![
             ("weight_decay", Value::Float(self.weight_decay)),
             ("momentum", Value::Float(momentum)),
@@ -74,7 +84,7 @@ impl Optimizer for Muon {
             ("ns_coefficients", Value::Tuple(COEFFICIENTS.map(Value::Float).into())),
             ("eps", Value::Float(EPS)),
             ("ns_steps", Value::Int(ns_steps.into())),
-            ("adjust_lr_fn", Value::Str(adjust.into())),
+            ("adjust_lr_fn", Value::Str(adjust_lr.text())),
         ]
     }
 
@@ -109,8 +119,8 @@ impl MatrixRule for Muon {
         };
         let (mut momentum, mut dampened) = (copy(&buffers[1])?, copy(gradient)?);
         self.update_momentum(update, &mut momentum, &mut dampened)?;
-        if self.options.nesterov {
-            _ = momentum.f_mul_scalar_(self.options.momentum)?.f_add_(&dampened)?;
+        if self.nesterov {
+            _ = momentum.f_mul_scalar_(self.momentum)?.f_add_(&dampened)?;
         }
         Flat::of(&momentum)
     }
@@ -125,7 +135,7 @@ impl MatrixRule for Muon {
         let mut x = wide(matrix.f_unsqueeze(0)?.f_to_kind(kind)?)?;
         x = round(x.f_div(&round(x.f_norm()?)?.f_clamp_min(EPS)?)?)?;
         let [a, b, c] = COEFFICIENTS;
-        for _ in 0..self.options.ns_steps {
+        for _ in 0..self.ns_steps {
             let gram = round(x.f_bmm(&x.f_transpose(1, 2)?)?)?;
             let polynomial = round(gram.f_baddbmm(&gram, &gram, b, c)?)?; // b · G + c · G²
             x = round(x.f_baddbmm(&polynomial, &x, a, 1.0)?)?; // a · X + polynomial · X

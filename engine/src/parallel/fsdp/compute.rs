@@ -11,6 +11,7 @@ use transport::collective::Reduce;
 use super::all_gather::Buckets;
 use crate::{
     Config, Error,
+    config::kind_of,
     device::Flat,
     model::{self, Chain},
     parallel::{groups::Comms, sharding::Placement},
@@ -35,7 +36,7 @@ impl ComputeWeights {
         base: Option<Arc<Base>>,
         model: Chain,
     ) -> Self {
-        let (kind, device) = (config.training.dtype.kind(), config.device.torch());
+        let (kind, device) = (kind_of(config.training.dtype), config.device.torch());
         let frozen =
             placement.base().map(|packed| Buckets::new(packed.clone(), base, Kind::Float, device));
         Self {

@@ -6,11 +6,12 @@ use std::path::Path;
 
 use engine::{
     Config, Engine,
-    config::{Dtype, PipelineSchedule, Recompute, Reshard, Sharding},
+    config::{PipelineSchedule, Recompute, Sharding},
     model::Boundary,
 };
 use job_types::Step;
 use layouts::model::{BaseFormat, Extensions, Float8Recipe, Local};
+use settings::schema::{Algorithm, ComputePrecision, Reshard};
 
 use crate::{
     checkpoint,
@@ -48,9 +49,9 @@ pub(crate) fn save(engines: &mut [Engine], folder: &Path) {
 
 fn check_trajectory(extensions: &Extensions) {
     let meshes = [
-        ((Sharding::Zero3, [1, 1, 1, 0], 3), 2, Dtype::Bfloat16, Recompute::Cheap),
-        ((Sharding::Zero1, [2, 1, 1, 0], 4), 4, Dtype::Float32, Recompute::Never),
-        ((Sharding::Zero3, [2, 1, 2, 0], 4), 8, Dtype::Float32, Recompute::Every(1)),
+        ((Sharding::Zero3, [1, 1, 1, 0], 3), 2, ComputePrecision::Bfloat16, Recompute::Cheap),
+        ((Sharding::Zero1, [2, 1, 1, 0], 4), 4, ComputePrecision::Float32, Recompute::Never),
+        ((Sharding::Zero3, [2, 1, 2, 0], 4), 8, ComputePrecision::Float32, Recompute::Every(1)),
     ];
     check_meshes(extensions, &meshes, |_| ());
 }
@@ -58,7 +59,7 @@ fn check_trajectory(extensions: &Extensions) {
 /// Each mesh trains, loses a rank, continues on so many and saves. The smallest one finishes.
 fn check_meshes(
     extensions: &Extensions,
-    meshes: &[(Layout, usize, Dtype, Recompute)],
+    meshes: &[(Layout, usize, ComputePrecision, Recompute)],
     change: Change,
 ) {
     for &(layout, after, dtype, recompute) in meshes {
@@ -132,7 +133,8 @@ fn steps_of(config: &Config, steps: usize) -> Vec<f64> {
 fn traj_1_lora() {
     check_trajectory(&cases::lora(Extensions::default(), BaseFormat::Nf4));
     // Each CP rank has its own dropout masks, and draws the same ones when it recomputes.
-    let mesh = ((Sharding::Zero3, [1, 2, 1, 0], 4), 2, Dtype::Float32, Recompute::Every(1));
+    let mesh =
+        ((Sharding::Zero3, [1, 2, 1, 0], 4), 2, ComputePrecision::Float32, Recompute::Every(1));
     let plain = cases::lora(Extensions::default(), BaseFormat::Plain);
     check_meshes(&plain, &[mesh], |_| ());
 }
@@ -177,7 +179,7 @@ fn expert_parallel_pairs() -> [(Extensions, Change); 4] {
     let tie: Change = tie_odd_vocabulary;
     let muon: Change = |config| {
         tie_odd_vocabulary(config);
-        config.optimizer.name = "Muon".into();
+        config.optimizer.name = Algorithm::Muon;
     };
     let mut lora = cases::lora(in_pairs(cases::gpt_oss()), BaseFormat::Plain);
     let mut rows = lora.clone();
@@ -195,7 +197,8 @@ fn expert_parallel_pairs() -> [(Extensions, Change); 4] {
 #[test]
 fn traj_1_expert_parallelism_over_tensor_parallel_groups() {
     let [_, _, (lora, change), _] = expert_parallel_pairs();
-    let mesh = ((Sharding::Zero3, [1, 1, 4, 0], 8), 8, Dtype::Float32, Recompute::Every(1));
+    let mesh =
+        ((Sharding::Zero3, [1, 1, 4, 0], 8), 8, ComputePrecision::Float32, Recompute::Every(1));
     check_meshes(&lora, &[mesh], change);
 }
 
@@ -204,9 +207,18 @@ fn traj_1_expert_parallelism_over_tensor_parallel_groups() {
 fn campaign_traj_1_expert_parallelism_over_more_tensor_parallel_groups() {
     let [plain, muon, ..] = expert_parallel_pairs();
     for ((extensions, change), mesh) in [
-        (&plain, ((Sharding::Zero3, [1, 1, 4, 0], 12), 8, Dtype::Bfloat16, Recompute::Cheap)),
-        (&plain, ((Sharding::Zero1, [2, 1, 4, 0], 8), 16, Dtype::Float32, Recompute::Never)),
-        (&muon, ((Sharding::Zero3, [1, 2, 4, 0], 8), 16, Dtype::Float32, Recompute::Never)),
+        (
+            &plain,
+            ((Sharding::Zero3, [1, 1, 4, 0], 12), 8, ComputePrecision::Bfloat16, Recompute::Cheap),
+        ),
+        (
+            &plain,
+            ((Sharding::Zero1, [2, 1, 4, 0], 8), 16, ComputePrecision::Float32, Recompute::Never),
+        ),
+        (
+            &muon,
+            ((Sharding::Zero3, [1, 2, 4, 0], 8), 16, ComputePrecision::Float32, Recompute::Never),
+        ),
     ] {
         check_meshes(extensions, &[mesh], *change);
     }
@@ -239,7 +251,8 @@ fn dense_shards_divide_the_state_and_change_no_bit() {
             let ranks = 2 * context as usize * pipelines;
             let mut config =
                 configure(folder.path(), (sharding, [1, context, 2, shards], ranks), &extensions);
-            (config.model.enable_weight_tying, config.training.dtype) = (true, Dtype::Bfloat16);
+            (config.model.enable_weight_tying, config.training.dtype) =
+                (true, ComputePrecision::Bfloat16);
             let all = mesh(token(1), ranks, |comm| {
                 let mut engine = engines(&config, 1).remove(0);
                 place(&mut engine, comm);

@@ -144,9 +144,9 @@ fn permanent_checkpoints_are_neither_retired_nor_counted() {
     world.view.verified.insert(Step(11), Ok(()));
     check(&mut world, &["retire 2", "retire 6"]);
     assert_eq!(
-        Vec::from_iter(
-            world.state.permanent(JobSettings::parse(&world.state.spec.config).permanent_interval)
-        ),
+        Vec::from_iter(world.state.permanent(
+            Config::of_job(&world.state.spec.config).checkpoint.permanent_interval.unwrap_or(0)
+        )),
         [Step(4), Step(9)]
     );
 }

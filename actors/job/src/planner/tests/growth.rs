@@ -353,7 +353,11 @@ fn joiners_that_save_no_turn_wait_for_more() {
 /// GR: six rollout batches take two turns on four or five ranks, and one on six.
 #[test]
 fn joiners_that_save_a_turn_of_the_rollout_are_taken() {
-    let config = r#"{"job": {"script_sizes": "{\"rollout_batches\": 6}"}}"#;
+    let sizes = serde_json::json!({
+        "parameters": 0, "trained": 0, "units": 0, "state": 0, "weights": 0, "gradients": 0,
+        "root": [0, 0], "unit": [0, 0], "rollout_batches": 6,
+    });
+    let config = &serde_json::json!({"job": {"script_sizes": sizes.to_string()}}).to_string();
     let mut world = World::training(4, |spec| spec.config = config.into());
     for (number, ranks) in [(5, 4), (6, 6)] {
         for member in 1..=4 {

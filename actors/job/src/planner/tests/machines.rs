@@ -1,10 +1,11 @@
 //! Failures, exclusions and quarantines belong to a machine, and not to its node ID.
 
+use settings::Config;
+
 use super::*;
 use crate::{
     hosts::MachineId,
     leader::{Arrival, Leader, Moment, Receipt},
-    settings::JobSettings,
     vocabulary::Heartbeat,
 };
 
@@ -31,7 +32,7 @@ impl World {
         let (report, at) = (self.report(3).clone(), Moment { now: self.view.now, clock: at });
         let heartbeat = Heartbeat { machine, ..report };
         let arrival = Arrival { at, is_own: false, limits: LIMITS, lease_grace: LIMITS.seal };
-        let mut leader = Leader::new(id(1), JobSettings::DEFAULT, at);
+        let mut leader = Leader::new(id(1), Config::default(), at);
         let receipt = leader.hear(&self.state, heartbeat, arrival);
         self.settle();
         self.settle();

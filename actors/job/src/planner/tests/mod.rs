@@ -21,13 +21,13 @@ use crate::{
     plan::{Purpose, Restore, Stop, Timestamp, WorkerRef},
     planner::view::Heard,
     report::{Position, Progress, ResumeTiming, Sealed, WorkerReport, WorkerState},
-    settings::JobSettings,
     spec::JobSpec,
     state::{Phase, PlanCause},
     trust::Trust,
     vocabulary::Heartbeat,
 };
 use layouts::Sharding;
+use settings::Config;
 
 mod absence;
 mod agreement;
@@ -95,7 +95,7 @@ impl World {
             leader_since: Duration::ZERO,
             evicted_at: Duration::ZERO,
             voters: Some(BTreeSet::new()),
-            ..View::new(id(1), JobSettings::DEFAULT, Moment { now, clock: micros(now) })
+            ..View::new(id(1), Config::default(), Moment { now, clock: micros(now) })
         };
         let (health, training_on, failures, absences, measurements) = Default::default();
         Self {
@@ -269,7 +269,7 @@ impl World {
 
     pub(super) fn observe<T>(&self, look: impl FnOnce(&View) -> T) -> T {
         let mut view = self.view.clone();
-        view.settings = JobSettings::parse(&self.state.spec.config);
+        view.settings = Config::of_job(&self.state.spec.config);
         for (name, heard) in &mut view.heard {
             (heard.first_heard, heard.arrived) = (heard.at, heard.at);
             let heartbeat = &mut heard.heartbeat;

@@ -56,7 +56,7 @@ impl Leadership {
         if let Some(save) = &mut self.missing_shard {
             // A node that writes to the wrong folder would only fill its own disk with shards.
             let awaits_repair = non_writer_with_rank(cx).is_some()
-                && cx.since(save.retry.since) < cx.settings.storage_timeout;
+                && cx.since(save.retry.since) < cx.settings.storage_timeout();
             let is_due = cx.now() >= save.retry.due && !awaits_repair;
             if is_due && std::mem::take(&mut save.awaits_retry) {
                 self.planner.repeat_save(save.generation, save.step);
@@ -69,7 +69,7 @@ impl Leadership {
         let (step, generation) = save;
         let previous = self.unwritten_index.filter(|known| (known.step, known.generation) == save);
         let retry = Retry::after(previous.map(|known| known.retry), cx.now(), MAX_RETRY_PAUSE);
-        if cx.since(retry.since) >= cx.settings.storage_timeout {
+        if cx.since(retry.since) >= cx.settings.storage_timeout() {
             cx.write(Write::Discard { era: cx.job.era, generation, step });
             return self.on_failed_assembly(cx, step, why);
         }
@@ -87,7 +87,7 @@ impl Leadership {
         let (step, generation) = save;
         let previous = self.missing_shard.filter(|known| known.step == step);
         let retry = Retry::after(previous.map(|known| known.retry), cx.now(), MAX_RETRY_PAUSE);
-        if cx.since(retry.since) >= cx.settings.storage_timeout {
+        if cx.since(retry.since) >= cx.settings.storage_timeout() {
             return self.on_failed_assembly(cx, step, why);
         }
         if self.missing_shard.is_none_or(|known| (known.step, known.generation) <= save) {

@@ -107,7 +107,7 @@ impl Workers {
                 cx.warn(format!("step {step} skipped as a spike (training.spike_sigma)"));
             }
             FromWorker::SaveInterrupted(step, ref why) => {
-                let seconds = cx.settings.storage_timeout.as_secs_f64();
+                let seconds = cx.settings.storage_timeout().as_secs_f64();
                 let line = format!(
                     "checkpoint of step {step} is not saved yet: {why}; holding the state and \
                      retrying for {seconds} s (elastic.storage_timeout_s)"

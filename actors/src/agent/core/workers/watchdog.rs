@@ -8,9 +8,9 @@ use std::time::Duration;
 use job::{
     activity::{Activity, Phase},
     deadlines::Deadline,
-    timeouts::Timeouts,
 };
 use job_types::{Generation, Step, WorkerId};
+use settings::timeouts::Timeouts;
 
 use super::{Context, Effect, Record};
 use crate::{observer::stacks::Cause, worker::protocol::BEATS_PER_SAMPLE};

@@ -5,9 +5,9 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-use job::timeouts::Timeouts;
 use job_types::{NodeId, Step};
 use layouts::{Sharding, mesh::Parallel};
+use settings::timeouts::Timeouts;
 
 use super::*;
 use crate::agent::{

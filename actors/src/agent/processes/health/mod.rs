@@ -10,10 +10,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::settings::JobSettings;
 use job_types::NodeId;
 
 use nvml::Gpus;
+use settings::Config;
 
 /// Why no worker may start.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,14 +36,10 @@ pub fn has_dead_gpu() -> bool {
 
 /// Checks the GPUs, then runs `elastic.health_command`. `settings` must be this node's own, so that
 /// no other machine can make it run a command.
-pub(super) async fn check(
-    node: &NodeId,
-    slots: u32,
-    settings: &JobSettings,
-) -> Result<(), Problem> {
+pub(super) async fn check(node: &NodeId, slots: u32, settings: &Config) -> Result<(), Problem> {
     type Checked = (NodeId, Instant, Result<(), Problem>);
     static LATEST: tokio::sync::Mutex<Option<Checked>> = tokio::sync::Mutex::const_new(None);
-    if !settings.uses_gpus && settings.health_command.is_none() {
+    if !settings.uses_gpus() && settings.elastic.health_command.is_none() {
         return Ok(());
     }
     // Workers that start together share one check: reuse a result that arrived during the wait.
@@ -56,11 +52,12 @@ pub(super) async fn check(
         return result.clone();
     }
     let mut result = Ok(());
-    if settings.uses_gpus {
-        result = check_gpus(slots, settings.health_timeout).await;
+    let timeout = Duration::from_secs_f64(settings.elastic.health_timeout_s);
+    if settings.uses_gpus() {
+        result = check_gpus(slots, timeout).await;
     }
-    if let (Ok(()), Some(text)) = (&result, &settings.health_command) {
-        result = command::run(text, node, settings.health_timeout).await;
+    if let (Ok(()), Some(text)) = (&result, &settings.elastic.health_command) {
+        result = command::run(text, node, timeout).await;
     }
     *latest = Some((node.clone(), Instant::now(), result.clone()));
     result

@@ -22,6 +22,7 @@ use gpu_tests::protocol::{Options, Reply, Request, mesh};
 use job_types::{Era, Generation, JobId, NodeId, Token, shares::Shares};
 use layouts::{estimate::Estimator, model::Footprint, peers::Host};
 use serde_json::{Value, json};
+use settings::schema::Algorithm;
 use transport::collective::{AbortHandle, Communicator, Listener, MeshSpec, Recorder, Reduction};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -105,7 +106,10 @@ impl Rank {
         let engine = self.engine.as_mut().ok_or("no engine was created");
         let comm = self.comm.as_deref_mut().ok_or("no generation was joined");
         match request {
-            Request::Create(config, options) => self.create(*config, options)?,
+            Request::Create(config, settings, options) => {
+                let settings::Config { optimizer, lr_scheduler, .. } = *settings;
+                self.create(Config { optimizer, lr_scheduler, ..*config }, options)?;
+            }
             Request::AsyncTensorParallel(enabled) => self.async_tensor_parallel = enabled,
             Request::Join(generation, addresses) => self.join(listener, generation, addresses)?,
             Request::CheckKernels => {
@@ -158,7 +162,7 @@ impl Rank {
         config.cpu_offload = wanted.cpu_offload;
         config.pinned_staging = wanted.pinned_staging;
         if wanted.muon {
-            config.optimizer.name = "Muon".into();
+            config.optimizer.name = Algorithm::Muon;
         }
         config.z_loss = wanted.z_loss;
         config.bfloat16_sums = wanted.bfloat16_sums;

@@ -2,25 +2,22 @@
 
 use std::iter::repeat;
 
-use engine::{
-    Config, Device,
-    config::{Dtype, Sharding},
-    model::Boundary,
-};
+use engine::{Config, Device, config::Sharding, model::Boundary};
 use gpu_tests::{
     Ranks,
     protocol::{Options, Request},
 };
 use layouts::model::{Local, Lora};
+use settings::schema::{Algorithm, ComputePrecision};
 
 use crate::support::{DEFAULTS, Mesh, config, shape};
 
-const FLOAT32: (Dtype, f32) = (Dtype::Float32, 1e-4);
-const BFLOAT16: (Dtype, f32) = (Dtype::Bfloat16, 2e-2);
-const FLOAT16: (Dtype, f32) = (Dtype::Float16, 4e-3);
+const FLOAT32: (ComputePrecision, f32) = (ComputePrecision::Float32, 1e-4);
+const BFLOAT16: (ComputePrecision, f32) = (ComputePrecision::Bfloat16, 2e-2);
+const FLOAT16: (ComputePrecision, f32) = (ComputePrecision::Float16, 4e-3);
 
 /// For each case in turn, its dtypes with their tolerances.
-type Dtypes = dyn Iterator<Item = Vec<(Dtype, f32)>>;
+type Dtypes = dyn Iterator<Item = Vec<(ComputePrecision, f32)>>;
 
 fn all_dtypes() -> Box<Dtypes> {
     Box::new(repeat(vec![FLOAT32, BFLOAT16, FLOAT16]))
@@ -41,9 +38,9 @@ fn check(
     dtypes: &mut Dtypes,
 ) {
     // Adam and clipping would hide a gradient that is off by a factor.
-    (base.optimizer.name, base.optimizer.lr) = ("SGD".into(), 0.1);
+    (base.optimizer.name, base.optimizer.lr) = (Algorithm::Sgd, 0.1);
     (base.training.steps, base.training.max_norm) = (3, 1e6);
-    (base.training.dtype, base.training.local_batch_size) = (Dtype::Float32, 2);
+    (base.training.dtype, base.training.local_batch_size) = (ComputePrecision::Float32, 2);
     let cpu = ranks.train(&Config { device: Device::Host, ..base.clone() }, DEFAULTS, 1).losses;
     assert!(cpu[2] < cpu[0] - 0.1, "{cpu:?}");
     for (mesh, dtypes) in meshes.iter().zip(dtypes) {

@@ -6,6 +6,7 @@ use gpu_tests::{
     protocol::{Options, Request},
 };
 use layouts::model::{Float8, Float8Recipe};
+use settings::schema::Algorithm;
 
 use crate::support::{DEFAULTS, config};
 
@@ -21,7 +22,7 @@ fn one_gpu_has_the_results_of_libtorch_in_each_fused_kernel() {
 fn one_gpu_has_the_float8_gradients_of_a_cpu() {
     let (mut ranks, mut config) = (Ranks::spawn(1), config());
     // Adam and clipping would hide a gradient that is off by a factor.
-    (config.optimizer.name, config.optimizer.lr) = ("SGD".into(), 0.1);
+    (config.optimizer.name, config.optimizer.lr) = (Algorithm::Sgd, 0.1);
     (config.training.steps, config.training.max_norm) = (3, 1e6);
     (config.training.local_batch_size, config.model.n_kv_heads) = (2, 4);
     for recipe in [Float8Recipe::Tensorwise, Float8Recipe::Rowwise, Float8Recipe::RowwiseWithGwHp] {
@@ -41,7 +42,7 @@ fn one_gpu_has_the_float8_gradients_of_a_cpu() {
 #[test]
 fn one_gpu_has_the_z_loss_and_the_muon_updates_of_a_cpu() {
     let (mut ranks, mut config) = (Ranks::spawn(1), config());
-    (config.optimizer.name, config.optimizer.lr) = ("SGD".into(), 0.02);
+    (config.optimizer.name, config.optimizer.lr) = (Algorithm::Sgd, 0.02);
     (config.training.steps, config.training.max_norm) = (3, 1e6);
     let on_cpu = Config { device: Device::Host, ..config.clone() };
     let plain = ranks.train(&on_cpu, DEFAULTS, 1).losses[2];

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use engine::config::{
-    Dtype,
     PipelineSchedule::{GPipe, Interleaved, OneForwardOneBackward, ZeroBubble},
     Recompute,
     Sharding::{Replicated, Zero1, Zero2, Zero3},
@@ -12,6 +11,7 @@ use gpu_tests::{
     Ranks, machine,
     protocol::{Options, Request},
 };
+use settings::schema::{Algorithm, ComputePrecision};
 
 use crate::support::{DEFAULTS, Mesh, config};
 
@@ -19,7 +19,7 @@ fn spawn(most: usize) -> Ranks {
     Ranks::spawn(machine::gpus().min(most))
 }
 
-fn check(ranks: &mut Ranks, dtype: Dtype, meshes: &[Mesh]) {
+fn check(ranks: &mut Ranks, dtype: ComputePrecision, meshes: &[Mesh]) {
     let largest = |size: fn(&Mesh) -> u32| meshes.iter().map(size).max().unwrap_or(1) as usize;
     let mut base = config();
     base.model.n_layers = 2 * largest(|mesh| mesh.pipeline.unwrap_or_default().chunks());
@@ -62,14 +62,14 @@ fn traj_1_rank_counts_shardings_and_schedules_have_one_digest() {
         Mesh { pipeline: Some(ZeroBubble), ..Mesh::data(Replicated, 1) },
     ];
     let mut ranks = spawn(4);
-    check(&mut ranks, Dtype::Bfloat16, &meshes);
-    check(&mut ranks, Dtype::Bfloat16, &pipelines);
+    check(&mut ranks, ComputePrecision::Bfloat16, &meshes);
+    check(&mut ranks, ComputePrecision::Bfloat16, &pipelines);
 }
 
 #[test]
 #[ignore = "campaign: `make test-gpu` runs it too"]
 fn campaign_gpus_traj_1_seven_and_eight_ranks_have_one_digest() {
-    check(&mut spawn(8), Dtype::Bfloat16, &[Mesh::fsdp(7), Mesh::fsdp(8)]);
+    check(&mut spawn(8), ComputePrecision::Bfloat16, &[Mesh::fsdp(7), Mesh::fsdp(8)]);
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn traj_1_each_tensor_and_context_degree_has_one_digest() {
         Mesh { tensor: 2, ..Mesh::RING },
     ];
     assert!(machine::gpus() >= 2, "no mesh fits on one GPU");
-    check(&mut spawn(4), Dtype::Bfloat16, &meshes);
+    check(&mut spawn(4), ComputePrecision::Bfloat16, &meshes);
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn campaign_gpus_traj_1_async_tensor_parallelism_has_one_digest_on_four_gpus() {
 #[ignore = "campaign: other dtypes"]
 fn campaign_traj_1_holds_in_float32_and_float16() {
     let mut ranks = spawn(3);
-    for dtype in [Dtype::Float32, Dtype::Float16] {
+    for dtype in [ComputePrecision::Float32, ComputePrecision::Float16] {
         check(&mut ranks, dtype, &[Mesh::fsdp(3), Mesh::data(Replicated, 2), Mesh::PP]);
     }
 }
@@ -143,9 +143,11 @@ fn campaign_traj_1_holds_in_float32_and_float16() {
 #[ignore = "campaign: `make test-gpu` runs it too"]
 fn campaign_gpus_traj_1_cpu_offload_and_growing_keep_the_digest() {
     let mut ranks = Ranks::spawn(2);
-    for (name, sharding) in [("AdamW", Zero3), ("Adam", Zero1), ("SGD", Replicated)] {
+    for (name, sharding) in
+        [(Algorithm::AdamW, Zero3), (Algorithm::Adam, Zero1), (Algorithm::Sgd, Replicated)]
+    {
         let mut config = config();
-        (config.optimizer.name, config.sharding) = (name.into(), sharding);
+        (config.optimizer.name, config.sharding) = (name, sharding);
         config.model.enable_weight_tying = true;
         let expected = ranks.train(&config, DEFAULTS, 1).digests;
         for cpu_offload in [false, true] {
@@ -172,7 +174,7 @@ fn check_every_mesh(of: Mesh) {
                 meshes.extend(shardings.map(mesh));
             }
             meshes.retain(|mesh| mesh.ranks() <= 8 && (mesh.replicas == 0 || data % 2 == 0));
-            check(&mut ranks, Dtype::Bfloat16, &meshes);
+            check(&mut ranks, ComputePrecision::Bfloat16, &meshes);
         }
     }
 }

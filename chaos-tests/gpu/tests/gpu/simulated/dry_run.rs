@@ -5,7 +5,7 @@ use std::process::Command;
 
 use chaos_tests::harness::elastic;
 use engine::{
-    config::{Dtype, Recompute, Reshard, Sharding},
+    config::{Recompute, Sharding},
     model::{Shape, registry},
 };
 use gpu_tests::{
@@ -13,6 +13,7 @@ use gpu_tests::{
     Counters, Ranks,
     protocol::{Options, Request, ZERO_LLAMA},
 };
+use settings::schema::{ComputePrecision, Reshard};
 
 use crate::support::{DEFAULTS, Mesh, config};
 
@@ -22,7 +23,7 @@ const SEQ_LEN: usize = 8192;
 struct Case {
     flavor: &'static str,
     mesh: Mesh,
-    dtype: Dtype,
+    dtype: ComputePrecision,
     recompute: Recompute,
     /// Sequences that each data-parallel rank accumulates in a step.
     accumulation: u32,
@@ -36,7 +37,7 @@ struct Case {
 const LLAMA_8B: Case = Case {
     flavor: "8B",
     mesh: Mesh::fsdp(8),
-    dtype: Dtype::Bfloat16,
+    dtype: ComputePrecision::Bfloat16,
     recompute: Recompute::Never,
     accumulation: 1,
     round: 1,
@@ -150,7 +151,7 @@ fn campaign_the_plan_predicts_the_memory_of_other_layouts() {
         Case { mesh: Mesh::fsdp(2), accumulation: 4, ..CHECKPOINTED },
         Case { mesh: Mesh::fsdp(2), accumulation: 4, fast: true, ..CHECKPOINTED },
         Case { mesh: Mesh::fsdp(2), recompute: Recompute::Cheap, ..LLAMA_8B },
-        Case { mesh: Mesh::fsdp(2), dtype: Dtype::Float32, ..LLAMA_8B },
+        Case { mesh: Mesh::fsdp(2), dtype: ComputePrecision::Float32, ..LLAMA_8B },
         Case { mesh: Mesh::HSDP, ..CHECKPOINTED },
         Case { mesh: Mesh::data(Sharding::Replicated, 2), accumulation: 3, ..CHECKPOINTED },
         Case { mesh: Mesh::data(Sharding::Zero1, 4), ..CHECKPOINTED },

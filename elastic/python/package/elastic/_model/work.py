@@ -41,7 +41,7 @@ WITHOUT_ATTENTION = {"linear_attention", "mamba", "conv", "moe", "mlp"}
 
 
 def describe_work(trainer: Any, examples: Any) -> dict[str, object]:
-    """The keys are those of `Work` in elastic/config/src/script_sizes.rs."""
+    """The keys are those of `Work` in engine/settings/src/derived/script_sizes.rs."""
     model, args = trainer.model, trainer.args
     config = model.config.get_text_config()
     head = model.get_output_embeddings().weight

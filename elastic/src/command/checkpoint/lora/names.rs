@@ -7,12 +7,12 @@
 use std::{cell::RefCell, collections::BTreeMap, path::Path};
 
 use anyhow::Result;
-use config::Config;
 use dcp::{
     Dtype, Region,
     convert::{self, Source, Tensor},
 };
 use hub::{merged::factor as factor_name, weights::Names};
+use settings::Config;
 
 use super::{Error, tensor};
 use crate::command::checkpoint::hugging_face::{about, with_hf_names};
@@ -26,7 +26,7 @@ pub(in crate::command::checkpoint) fn with_peft_names<T>(
     path: &Path,
     write: impl FnOnce(&dyn Source, &[String], u64) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let names = config::weights::names(job).map_err(about(path))?;
+    let names = startup::model::weights::names(job).map_err(about(path))?;
     let model = ModelOfB::new(job, &names, adapters).map_err(about(path))?;
     with_hf_names(&names, &model, None, |renamed| {
         let peft = Peft::new(&model, renamed)?;

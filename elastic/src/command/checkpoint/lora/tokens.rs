@@ -1,17 +1,21 @@
 //! Exports the embedding rows that a LoRA job trains. PEFT stores them whole, not as differences.
 
-use config::Config;
 use dcp::{
     Dtype, Region,
     convert::{Error, Source, Tensor},
 };
 use hub::merged::{HF_VOCABULARY, VOCABULARY, peft_tokens};
+use settings::Config;
 
 use super::tensor;
 
 /// The tokens whose rows a job trains.
 pub(super) fn trained(job: &Config) -> Vec<usize> {
-    job.extensions().ok().and_then(|it| it.lora).map(|lora| lora.tokens).unwrap_or_default()
+    startup::model::extensions(job)
+        .ok()
+        .and_then(|it| it.lora)
+        .map(|lora| lora.tokens)
+        .unwrap_or_default()
 }
 
 /// A tensor source with the `adapters`, plus the rows of the token `ids` in the merged `model`.

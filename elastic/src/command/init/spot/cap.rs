@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use config::schema::Device;
 use dcp::Dir;
+use settings::schema::Device;
 
 use super::{Job, STALL_MINUTES};
 use crate::command::plan::{Input, Sizes};

@@ -3,8 +3,9 @@
 use std::{collections::BTreeMap, path::Path, process::Stdio};
 
 use common::print::{counted, quoted};
-use config::{Config, python_module, schema::Device};
 use serde::Deserialize;
+use settings::{Config, schema::Device};
+use startup::python_module;
 
 use super::{Job, SpotArgs};
 use crate::command::{

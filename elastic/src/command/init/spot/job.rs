@@ -6,7 +6,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use config::{Config, Keys, Resolved};
+use settings::{Config, Keys};
+use startup::Resolved;
 
 use super::{Launcher, SpotArgs};
 use crate::command::{init::REQUIREMENTS, plan::InstanceType, run::start::dataset};
@@ -83,7 +84,7 @@ impl Job {
         let text = std::fs::read_to_string(&self.file).ok()?;
         let advice = format!(
             "\nIf it is a file of torchtitan, {}",
-            config::import::torchtitan_advice(&self.file)
+            startup::import::torchtitan_advice(&self.file)
         );
         text.contains("data_parallel_shard_degree").then_some(advice)
     }
@@ -148,7 +149,7 @@ impl Job {
                 Some(name) if hub::is_bare_name(&name) => self.on_hub.push(name),
                 path => self.add(
                     "model.hf_assets_path",
-                    path.map(|it| config::assets_folder(&it).into()),
+                    path.map(|it| startup::assets_folder(&it).into()),
                 )?,
             },
         }
@@ -263,7 +264,7 @@ fn read(file: &str, overrides: &[String]) -> Result<Config> {
     match config {
         Some(config) => Ok(config),
         // A full load gives the error that names the invalid argument.
-        None => Ok(Config::load(Some(path), overrides)?),
+        None => Ok(startup::load(Some(path), overrides)?),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Decides whether a fleet installs flash-linear-attention, without which some models are far slower.
 
-use config::{Config, schema::Device};
+use settings::{Config, schema::Device};
 
 use super::{Job, SpotArgs};
 use crate::command::plan::Input;
@@ -56,5 +56,5 @@ impl Job {
 }
 
 fn began_with_package(job: &Config) -> bool {
-    job.job.script_facts.as_ref().is_some_and(|facts| facts.contains(FACT))
+    job.report.facts.as_ref().is_some_and(|facts| facts.contains(FACT))
 }

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::{ArgGroup, Args, ValueEnum, value_parser};
 use common::{exit::Exit, print::quoted};
-use config::schema::{ComputePrecision, Device};
 use layouts::cost::GpuModel;
+use settings::schema::{ComputePrecision, Device};
 
 use self::job::Job;
 use crate::{
@@ -128,7 +128,7 @@ pub(in crate::command) fn split_keys(mut arguments: Vec<String>) -> (Vec<String>
         let script_args = shell_words(&arguments.split_off(at)[1..]);
         arguments.push(format!("--job.script_args={script_args}"));
     }
-    config::split_arguments(arguments)
+    settings::split_arguments(arguments)
 }
 
 impl SpotArgs {
@@ -172,7 +172,8 @@ impl SpotArgs {
             plan::smallest_size(&format!("{min}:{max}")).map_err(|why| anyhow!("--nodes {why}"))?;
         }
         ensure!(
-            !self.names_machines() || self.known_gpu().or_else(config::planned_gpu).is_some(),
+            !self.names_machines()
+                || self.known_gpu().or_else(startup::machine::planned_gpu).is_some(),
             "this machine has no GPU: name one with --gpu or --instance-type"
         );
         Ok(())
@@ -180,8 +181,8 @@ impl SpotArgs {
 
     /// The starter's job with a batch for the GPUs that the flags name, or else for this machine's.
     /// `None` if there are none.
-    pub(super) fn sized_starter(&self, model: &str, data: &str) -> Option<config::Config> {
-        self.known_gpu().or_else(config::planned_gpu)?;
+    pub(super) fn sized_starter(&self, model: &str, data: &str) -> Option<settings::Config> {
+        self.known_gpu().or_else(startup::machine::planned_gpu)?;
         let (cluster, _) = self.hardware();
         let nodes = self.nodes.unwrap_or((1, 1)).into();
         let sized = plan::starter([model, data], nodes, self.nproc_per_node, cluster);

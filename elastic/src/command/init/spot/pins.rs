@@ -3,10 +3,11 @@
 use std::{fs, path::Path, process::Stdio};
 
 use anyhow::{Context, Result};
-use config::{python_module, schema::Device};
 use dcp::Dir;
 use serde::Deserialize;
 use serde_json::json;
+use settings::schema::Device;
+use startup::python_module;
 
 use super::{Job, SpotArgs, render::fleet_name};
 use crate::command::plan::Input;

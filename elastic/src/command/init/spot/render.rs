@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, bail, ensure};
 use common::print::quoted;
-use config::schema::Device;
 use serde_json::json;
+use settings::schema::Device;
 
 use super::{Job, Launcher, STALL_MINUTES, SpotArgs, pins, shell_words};
 

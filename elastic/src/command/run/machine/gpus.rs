@@ -11,9 +11,10 @@ use std::{
 use actors::agent::core::status::{Leader, Vitals};
 use anyhow::{Result, anyhow, bail};
 use common::{console, error::describe, exit::Exit};
-use config::{Config, driver};
 use job::hosts::Cause;
 use job_types::NodeId;
+use settings::Config;
+use startup::machine::driver;
 
 use super::unfit::cannot_train;
 use crate::{
@@ -89,7 +90,7 @@ pub(crate) fn assign(
         cannot_train(args, config, node, ExitError::new(Exit::DoNotRequeue, error))
     })?;
     if role().prints_notes() {
-        let gpus = config::machine::gpu_count();
+        let gpus = startup::machine::gpu_count();
         let used = nodes * workers;
         let unused = match nodes {
             1 => usage::unused_gpus("this machine", gpus, used as usize),
@@ -99,7 +100,7 @@ pub(crate) fn assign(
                 )
             }),
         };
-        for note in unused.into_iter().chain(config.gpu_note(None)) {
+        for note in unused.into_iter().chain(startup::machine::gpu_note(config, None)) {
             console::err(&format!("elastic: note: {note}"));
         }
         let is_networked = args.standalone.is_none() && config.elastic.max_nodes > 1;

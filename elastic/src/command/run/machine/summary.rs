@@ -11,7 +11,6 @@ use std::{
 };
 
 use actors::agent::{Ended, Outcome};
-use config::Config;
 use job::{
     incident::{Incident, LastStep, Pause},
     overview::Overview,
@@ -20,6 +19,7 @@ use job::{
 };
 use job_types::{NodeId, Step};
 use serde::Serialize;
+use settings::Config;
 
 #[derive(Debug, Serialize)]
 struct Summary<'a> {

@@ -6,9 +6,9 @@ use actors::{
     control_group::{self, StoreError},
 };
 use common::{console, error::describe, exit::Exit};
-use config::Config;
 use job_types::NodeId;
 use nix::libc;
+use settings::Config;
 
 use super::summary;
 use crate::{

@@ -9,7 +9,6 @@ use common::{
     exit::Exit,
     print::quoted,
 };
-use config::{Config, RESULT_FOLDER};
 use job::{
     failure::FailureKind,
     overview::{Condition, Overview},
@@ -17,6 +16,8 @@ use job::{
     validations::Score,
 };
 use job_types::{NodeId, Step};
+use settings::Config;
+use startup::RESULT_FOLDER;
 
 use super::recovery;
 use crate::command::{
@@ -181,7 +182,7 @@ pub(crate) fn leave_result(config: &Config, has_checkpoint: bool) -> Exit {
 /// The `output_dir` of a script with `elastic.hf`, if a model is saved there. A script's facts are
 /// a list like `key=value; key=value`, in whose values `;` and `%` are percent-encoded.
 fn trainer_model(config: &Config) -> Option<PathBuf> {
-    let mut facts = config.job.script_facts.as_ref()?.split("; ");
+    let mut facts = config.report.facts.as_ref()?.split("; ");
     let folder = facts.find_map(|fact| fact.strip_prefix("output_dir="))?;
     let folder = PathBuf::from(folder.replace("%3B", ";").replace("%25", "%"));
     hub::weights::is_model(&folder).then_some(folder)

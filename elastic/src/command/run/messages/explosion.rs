@@ -1,9 +1,9 @@
 //! A job that ends with an exploded loss is no success, but its weights are exported (DIV-2).
 
 use actors::agent::{Ended, Outcome};
-use config::Config;
 use dcp::{Dir, Folder};
 use job_types::explosion::Rise;
+use settings::Config;
 use trajectory::spikes::{LossMonitor, Policy};
 
 use crate::command::{checkpoint::newest, run::start::fresh::has_finished};

@@ -2,9 +2,9 @@
 
 use anyhow::Result;
 use common::{console, print::quoted};
-use config::{Config, Field};
 use job::state::JobState;
 use layouts::{mesh::Mesh, model::PRETRAINED};
+use settings::{Config, value::Field};
 
 use crate::{
     command::{counted, grouped, run::start::restart::Restart},
@@ -52,7 +52,7 @@ fn parameters(job: &Config) -> Result<(u64, u64)> {
     if job.is_script() {
         return job.script_sizes().map(|sizes| (sizes.parameters, sizes.trained));
     }
-    let trained = job.cost_model(Mesh::SOLO)?.run.model.parameters;
+    let trained = startup::cost::model(job, Mesh::SOLO)?.run.model.parameters;
     Ok((job.footprint()?.parameters as u64, trained as u64))
 }
 

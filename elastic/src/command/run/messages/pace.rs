@@ -5,10 +5,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use config::Config;
 use job::{report::Progress, state::JobState, validations::Forecast};
 use job_types::{Era, Generation, Step};
 use layouts::mesh::Mesh;
+use settings::Config;
 
 use super::progress::clock;
 use crate::command::run::start::lengths::Lengths;
@@ -73,7 +73,7 @@ impl Pace {
         };
         let (log_freq, steps) = (config.metrics.log_freq, config.training.steps);
         let rate_unit = crate::command::usage::rate_unit(config);
-        let period = crate::command::usage::rollout_steps(config).max(1).into();
+        let period = config.rollout_steps().max(1).into();
         Self {
             log_freq,
             period,

@@ -14,7 +14,6 @@ use common::{
     console::{self, out as say},
     print::bytes,
 };
-use config::{Config, schema::ComputePrecision};
 use job::{
     failure::FailureKind,
     report::Progress,
@@ -23,6 +22,7 @@ use job::{
     vocabulary::Event,
 };
 use job_types::NodeId;
+use settings::{Config, schema::ComputePrecision};
 use tokio::{sync::mpsc, task::JoinHandle};
 
 use super::{
@@ -230,7 +230,11 @@ impl Printer {
         let line = join_line::keep(&self.folder, command);
         let ranks = config.elastic.min_nodes.saturating_mul(config.elastic.nproc_per_node);
         let preemption = if role().prints_notes() { preemption::note(config) } else { None };
-        let notes = [config.schedule_note(), config.precision_note(ranks, None), preemption];
+        let notes = [
+            startup::schedule_note(config),
+            startup::machine::precision_note(config, ranks, None),
+            preemption,
+        ];
         for note in notes.iter().flatten() {
             console::err(&format!("elastic: note: {note}"));
         }
@@ -370,7 +374,8 @@ fn costly_loss(config: &Config, state: &JobState) -> Option<String> {
     let (nodes, ranks) = (live().count() as u32, live().map(|node| node.slots).sum());
     // A node beyond `max_nodes` takes the lost one's place.
     let has_spare = nodes > state.spec.max_nodes;
-    config.node_loss_warning(nodes, ranks, state.micro_batches?).filter(|_| !has_spare)
+    startup::cost::node_loss_warning(config, nodes, ranks, state.micro_batches?)
+        .filter(|_| !has_spare)
 }
 
 /// Reports a step without an update. In float16, gradients overflow routinely.

@@ -13,8 +13,9 @@ use actors::agent::core::{
     status::Vitals,
 };
 use common::{console, print::bytes};
-use job::{deadlines::Deadline, timeouts::Timeouts};
+use job::deadlines::Deadline;
 use job_types::Step;
+use settings::timeouts::Timeouts;
 
 use super::progress::clock;
 use crate::command::{heartbeat, run::watch::Watch};

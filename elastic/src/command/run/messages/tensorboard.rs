@@ -9,9 +9,9 @@
 use std::path::{Path, PathBuf};
 
 use appender::{Appender, LogFile};
-use config::Config;
 use job::{plan::Timestamp, report::Progress, state::JobState};
 use job_types::{Era, Generation};
+use settings::Config;
 
 use super::pace::Measured;
 use crate::command::run::watch::{LOSS, VALIDATION};

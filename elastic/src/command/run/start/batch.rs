@@ -4,9 +4,10 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use common::print::counted;
-use config::{Config, Resolved, Start};
 use datasets::mixture;
 use prepare::examples::{Counts, Leeway};
+use settings::Config;
+use startup::{Resolved, Start};
 
 use crate::launch::{allocation, role};
 
@@ -40,7 +41,7 @@ pub(crate) fn leeway(resolved: &Resolved, standalone: Option<u32>) -> Leeway {
         batch_unit: micro_batches as usize * config.micro_batch_size() as usize,
         sampling: None,
         whole_up_to: (config.sft.enable && !is_set("training.seq_len"))
-            .then(|| config.context_length()),
+            .then(|| startup::model::context_length(config)),
     }
 }
 

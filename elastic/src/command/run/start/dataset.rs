@@ -1,5 +1,4 @@
-//! Prepares and checks the data before a job is created or restarted. `Start` says which stored job
-//! or checkpoint it continues.
+//! Downloads, tokenizes and checks the data. `Start` says which stored job or checkpoint it continues.
 
 use std::{
     collections::BTreeMap,
@@ -8,13 +7,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use chat::Prompter;
 use common::{console, exit::Exit};
-use config::{
-    Config, Resolved, Start,
-    chat::Prompter,
-    dataset::{Separator, cache_folder, explain},
-    schema::PromptStyle,
-};
 use datasets::{Corpus, Split, TokenFile, mixture};
 use hub::tokenizer::Tokenizer;
 use job_types::tokens::{self, Header, TOKENIZER_FILE};
@@ -23,80 +17,17 @@ use prepare::{
     cache,
     examples::{self, Counts, Leeway},
 };
+use settings::{Config, schema::PromptStyle};
+use startup::{
+    Resolved, Start,
+    dataset::{Separator, cache_folder, explain},
+};
 
-use super::{batch, epochs::last_step, fitted, reader::Choice, schedule};
+use super::reader::Choice;
 use crate::{command::ExitError, launch::role};
 
-/// Prepares the data, and sets the keys that follow from it. `standalone` is that flag's value.
-pub(crate) fn prepare(resolved: &mut Resolved, standalone: Option<u32>) -> Result<(), ExitError> {
-    prepare_quietly(resolved, standalone)?;
-    batch::check_steps(resolved)?;
-    schedule::check_start(resolved)?;
-    if resolved.config.sft.enable && role().prints_notes() {
-        for (_, folder) in entries(&resolved.config).unwrap_or_default() {
-            examples::report(&folder);
-        }
-    }
-    Ok(())
-}
-
-/// [`prepare()`], without its checks of the steps, and the report on cached examples.
-pub(crate) fn prepare_quietly(
-    resolved: &mut Resolved,
-    standalone: Option<u32>,
-) -> Result<(), ExitError> {
-    // Skip reading a slow bucket if nothing below depends on the stored job.
-    let config = &resolved.config;
-    let may_validate = config.is_script() || config.validation.enable;
-    let is_settled = has_own_reader(config) && config.training.epochs.is_none() && !may_validate;
-    let start = if is_settled { Start::New } else { resolved.start() };
-    prepare_for(resolved, &start, standalone)
-}
-
-/// [`prepare()`], for a given `start`.
-pub(crate) fn prepare_for(
-    resolved: &mut Resolved,
-    start: &Start,
-    standalone: Option<u32>,
-) -> Result<(), ExitError> {
-    prepare_with(resolved, start, batch::leeway(resolved, standalone))?;
-    fitted::apply(resolved, start, standalone.is_some());
-    Ok(())
-}
-
-pub(crate) fn prepare_with(
-    resolved: &mut Resolved,
-    start: &Start,
-    leeway: Leeway,
-) -> Result<(), ExitError> {
-    let Resolved { config, origins, .. } = resolved;
-    if config.training.epochs.is_some() {
-        // Cache the position now: a running job may delete the checkpoint while this node prepares.
-        let _ = start.position();
-    }
-    download(config, start)?;
-    tokenize(config, leeway, start)?;
-    let is_first_start = role().prints_notes() && start.resumed_job().is_none();
-    if is_first_start && let Some(note) = other_data_note(config, start) {
-        console::err(&format!("elastic: note: {note}"));
-    }
-    let Some(epochs) = config.training.epochs else { return Ok(()) };
-    let corpus = open(config).map_err(unreadable)?;
-    // An epoch of all records is as long as several of a sample.
-    let passes = epochs * leeway.sampling.map_or(1.0, |one_in| one_in.get() as f64);
-    let steps = last_step(config, passes, corpus.train.files(), start);
-    let training = &mut config.training;
-    if steps > training.steps && !origins.contains_key("training.steps") {
-        return Err(ExitError::usage(anyhow!(
-            "training.epochs = {epochs} takes {steps} steps: raise lr_scheduler.total_steps to that"
-        )));
-    }
-    training.steps = steps.clamp(1, training.steps);
-    Ok(())
-}
-
 /// Says if the checkpoint that is continued has read none of the job's datasets.
-fn other_data_note(config: &Config, start: &Start) -> Option<String> {
+pub(super) fn other_data_note(config: &Config, start: &Start) -> Option<String> {
     if has_own_reader(config) {
         return None;
     }
@@ -116,7 +47,7 @@ fn other_data_note(config: &Config, start: &Start) -> Option<String> {
 
 /// Replaces the datasets of the hub in `training.dataset_path` with their local files. A job that
 /// continues another stays on its commits, each of which is recorded as a pin: `DATASET=COMMIT`.
-fn download(config: &mut Config, start: &Start) -> Result<(), ExitError> {
+pub(super) fn download(config: &mut Config, start: &Start) -> Result<(), ExitError> {
     if has_own_reader(config) || !config.training.dataset_path.contains(hub::datasets::PREFIX) {
         return Ok(());
     }
@@ -201,7 +132,7 @@ pub(crate) fn text_tokenizer(config: &Config, path: &Path) -> Result<Option<Toke
     Ok(tokenizer)
 }
 
-fn unreadable(error: datasets::Error) -> ExitError {
+pub(super) fn unreadable(error: datasets::Error) -> ExitError {
     let exit = if error.is_transient() { Exit::Failed } else { Exit::Usage };
     ExitError::msg(exit, explain(&error))
 }
@@ -245,7 +176,11 @@ fn prepare_examples(
 
 /// Replaces raw files in `training.dataset_path` with their prepared datasets, and compares the
 /// tokenizers.
-fn tokenize(config: &mut Config, leeway: Leeway, start: &Start) -> Result<(), ExitError> {
+pub(super) fn tokenize(
+    config: &mut Config,
+    leeway: Leeway,
+    start: &Start,
+) -> Result<(), ExitError> {
     if has_own_reader(config) {
         return Ok(());
     }
@@ -266,7 +201,9 @@ fn tokenize(config: &mut Config, leeway: Leeway, start: &Start) -> Result<(), Ex
         let batches = entries.iter().map(batch).collect::<Result<Vec<_>, _>>()?;
         config.training.global_batch_size = batches.into_iter().max().unwrap_or(-1);
     }
-    let is_mixture = entries.len() > 1 && !config.sft.enable && config.tokenizer_folder().is_none();
+    let is_mixture = entries.len() > 1
+        && !config.sft.enable
+        && startup::model::tokenizer_folder(config).is_none();
     let mut mixed = entries.iter().filter(|_| is_mixture);
     let prepared_tokenizer = mixed.find_map(|(_, path)| Tokenizer::of_dataset(path).ok()?);
     for (_, path) in &mut entries {
@@ -301,7 +238,7 @@ fn tokenize(config: &mut Config, leeway: Leeway, start: &Start) -> Result<(), Ex
 }
 
 fn model_tokenizer(config: &Config) -> Result<Option<Tokenizer>> {
-    Ok(config.tokenizer_folder().as_deref().map(Tokenizer::open).transpose()?)
+    Ok(startup::model::tokenizer_folder(config).as_deref().map(Tokenizer::open).transpose()?)
 }
 
 /// Compares the datasets' tokenizers with each other and the model's. Unrecorded ones pass.

@@ -3,8 +3,9 @@
 //! It follows from the position in the data, which every checkpoint holds. While the batch size
 //! stays, each checkpoint gives the same answer, so nodes that start at different times agree.
 
-use config::{Config, Resolved, Start};
 use datasets::TokenFile;
+use settings::Config;
+use startup::{Resolved, Start};
 
 use super::dataset;
 

@@ -4,10 +4,10 @@ use std::path::Path;
 
 use anyhow::anyhow;
 use common::{console, exit::Exit, print::print_line};
-use config::{Context, Resolved};
 use datasets::mixture;
+use startup::{Context, Resolved};
 
-use super::dataset;
+use super::stages;
 use crate::{cli::RunArgs, command::ExitError};
 
 pub(crate) fn print(args: &RunArgs, count: usize) -> Result<Exit, ExitError> {
@@ -29,7 +29,7 @@ pub(crate) fn print(args: &RunArgs, count: usize) -> Result<Exit, ExitError> {
     }
     let entries = |path: &str| mixture::parse(Path::new(path)).map_err(ExitError::usage);
     let given = resolved.config.training.dataset_path.clone();
-    dataset::prepare_quietly(&mut resolved, args.standalone)?;
+    stages::prepare_quietly(&mut resolved, args.standalone)?;
     let prepared = entries(&resolved.config.training.dataset_path)?;
     for ((_, path), (_, folder)) in entries(&given)?.iter().zip(&prepared) {
         if prepared.len() > 1 {

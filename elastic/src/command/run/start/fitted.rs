@@ -7,10 +7,11 @@ use std::path::Path;
 
 use anyhow::{Result, bail};
 use common::console;
-use config::{Config, Resolved, Start};
 use datasets::TokenFile;
 use hub::{CONFIG_FILE, assets, left_out, weights};
 use layouts::model::Moe;
+use settings::Config;
+use startup::{Resolved, Start};
 
 use super::{dataset, frozen, initial, schedule, validation};
 use crate::launch::role;
@@ -79,8 +80,12 @@ pub(crate) fn check_head(Resolved { config, given, .. }: &Resolved) -> Result<()
         return Ok(());
     }
     // Weights that cannot be read are reported when the job copies them.
-    let find =
-        || left_out::other_head(&*weights::open(&config.initial_source().ok()??).ok()?).ok()?;
+    let find = || {
+        left_out::other_head(
+            &*weights::open(&startup::earlier::initial_source(config).ok()??).ok()?,
+        )
+        .ok()?
+    };
     if let Some([head, embedding]) = find() {
         bail!(
             "the model ties {head} to {embedding}, but they differ: add \
@@ -105,12 +110,11 @@ fn fit_retention(Resolved { config, origins, .. }: &mut Resolved, own: Option<&C
 /// `earlier` job are balanced as they were there.
 fn fit_balance(config: &mut Config, start: &Start, earlier: Option<&Config>) {
     let has_bias = |config: &Config| {
-        config
-            .extensions()
+        startup::model::extensions(config)
             .is_ok_and(|it| it.moe.is_some_and(|moe| moe.load_balance_coeff.is_some()))
     };
     let is_lost = |config: &Config| {
-        config::weights::names(config)
+        startup::model::weights::names(config)
             .is_ok_and(|it| weights::lost_bias_warning(it.family).is_some())
     };
     if config.model.load_balance_coeff.is_some() || !has_bias(config) || !is_lost(config) {
@@ -118,7 +122,8 @@ fn fit_balance(config: &mut Config, start: &Start, earlier: Option<&Config>) {
     }
     let keys = &config.checkpoint;
     let lacks_bias = || {
-        let source = dcp::Checkpoint::open(&config.initial_source().ok()??).ok()?;
+        let source =
+            dcp::Checkpoint::open(&startup::earlier::initial_source(config).ok()??).ok()?;
         Some(source.tensors().all(|it| !Moe::is_balance_bias(it.fqn)))
     };
     let may_load_bias = || {
@@ -148,7 +153,7 @@ fn fit_rate(Resolved { config, origins, .. }: &mut Resolved, earlier: Option<&Co
             config.optimizer.lr = job.optimizer.lr;
         }
         None if is_fine_tune(config) => {
-            config.optimizer.lr = config::fine_tuning_rate(config.uses_lora());
+            config.optimizer.lr = startup::fine_tuning_rate(config.uses_lora());
         }
         _ => {}
     }
@@ -158,7 +163,7 @@ fn fit_rate(Resolved { config, origins, .. }: &mut Resolved, earlier: Option<&Co
 fn is_fine_tune(config: &Config) -> bool {
     // `ckpt from-hf` writes the model's files into the checkpoint, and a job beside it.
     let is_imported = || {
-        let source = config.initial_source().ok().flatten();
+        let source = startup::earlier::initial_source(config).ok().flatten();
         source.and_then(|it| assets::read(&it).ok()).is_some_and(|it| it.contains_key(CONFIG_FILE))
     };
     let is_tuned = config.checkpoint.initial_load_in_hf || config.sft.enable || config.uses_lora();
@@ -240,7 +245,7 @@ fn aligned(fewest: u64, interval: u64) -> u64 {
 fn job_of_weights(config: &Config) -> Option<Config> {
     let keys = &config.checkpoint;
     keys.initial_load_path.as_ref().filter(|_| !keys.initial_load_in_hf)?;
-    Config::recorded(config.initial_source().ok()??.parent()?)
+    startup::earlier::recorded_job(startup::earlier::initial_source(config).ok()??.parent()?)
 }
 
 /// Takes the keys that say what the `job`'s weights mean.
@@ -296,11 +301,11 @@ fn fit_model(Resolved { config, given, .. }: &mut Resolved, is_standalone: bool)
     }
     if config.uses_lora() && !given.contains_key(ROWS) {
         let find = |model: &dyn dcp::convert::Source| frozen::untrained_tokens(config, model);
-        let Some(found) = config::weights::with_imported(config, &*model, find)? else {
+        let Some(found) = startup::model::weights::with_imported(config, &*model, find)? else {
             return Ok(());
         };
         let before = config.lora.trainable_token_indices.replace(found.indices);
-        match config.extensions() {
+        match startup::model::extensions(config) {
             Ok(_) => note(&format!("LoRA also trains the untrained rows of {}", found.names)),
             Err(_) => config.lora.trainable_token_indices = before,
         }

@@ -20,19 +20,19 @@ use actors::agent::{
 };
 use anyhow::{Context, Result, anyhow, bail};
 use common::console;
-use config::{
-    Config, Hardware, Resolved, Scope, Start,
-    startup::{Note, aside, latest_aside},
-};
 use dcp::{
     Digest, Dir, Folder,
     folder::{Error, Record, next_seq},
 };
 use hub::{assets, folders::copy_aside};
-use job::timeouts::Timeouts;
+use settings::{Config, Scope, timeouts::Timeouts};
+use startup::{
+    Hardware, Resolved, Start,
+    earlier::{Note, aside, latest_aside},
+};
 use transport::control::probe;
 
-use super::{batch, dataset, frozen, initial};
+use super::{batch, dataset, frozen, initial, stages};
 use crate::command::remote;
 
 const MAX_PROBED_ADDRESSES: usize = 8;
@@ -240,7 +240,7 @@ pub(crate) fn as_applied(resolved: &Resolved, standalone: Option<u32>) -> Option
     if changes.any(|change| change.scope == Scope::Identity) {
         return None;
     }
-    dataset::prepare_for(&mut resumed, &start, standalone).ok()?;
+    stages::prepare_for(&mut resumed, &start, standalone).ok()?;
     // A launcher must not fit the job to its weights again.
     resumed.is_fresh = standalone.is_none();
     (command_digest(&resumed.config) == note.command).then_some(resumed)

@@ -5,7 +5,6 @@ use std::path::Path;
 
 use anyhow::{Result, anyhow, bail};
 use common::console;
-use config::{BASE_FOLDER, Config};
 use dcp::{
     Checkpoint, Dir, Folder,
     convert::{Source, Tensor},
@@ -14,6 +13,8 @@ use hub::{
     merged::{VOCABULARY, each_row},
     tokenizer::untrained::{self, Head, Untrained},
 };
+use settings::Config;
+use startup::model::BASE_FOLDER;
 
 use super::{
     dataset,
@@ -32,14 +33,14 @@ pub(crate) fn is_stored(config: &Config, folder: &Folder) -> Result<bool> {
     let dir = base_dir(folder)?;
     Ok(config.uses_lora()
         && is_complete(&dir)?
-        && config.starts_with_new_adapters(folder.root())
+        && startup::model::starts_with_new_adapters(config, folder.root())
         && dir.exists(SOURCE_FILE)?
         && dir.read(SOURCE_FILE, 1 << 20)? == description(config)?)
 }
 
 /// Whether the job needs frozen weights, and some of their files are missing.
 pub(crate) fn is_lost(job: &Config, folder: &Folder) -> bool {
-    let Some(path) = job.base_weights(folder.root()) else { return false };
+    let Some(path) = startup::model::base_weights(job, folder.root()) else { return false };
     let Ok(names) = folder.dir().join(BASE_FOLDER).list() else { return false };
     let has = |file: &str| names.iter().any(|name| name == file);
     !has(".metadata") || Checkpoint::open(&path).is_ok_and(|base| !base.files().all(has))
@@ -47,7 +48,7 @@ pub(crate) fn is_lost(job: &Config, folder: &Folder) -> bool {
 
 /// Refuses a `--fresh` in a bucket that would replace the frozen weights of the kept adapters.
 pub(crate) fn check_replaceable(config: &Config, folder: &Folder) -> Result<()> {
-    let Some(path) = config.base_weights(folder.root()) else { return Ok(()) };
+    let Some(path) = startup::model::base_weights(config, folder.root()) else { return Ok(()) };
     if !is_complete(&base_dir(folder)?)? || is_stored(config, folder)? {
         return Ok(());
     }
@@ -89,7 +90,7 @@ pub(crate) fn store(
             return Ok(true);
         }
         // A job that has checkpoints only restores its lost weights.
-        if let Some(earlier) = path.parent().and_then(Config::recorded)
+        if let Some(earlier) = path.parent().and_then(startup::earlier::recorded_job)
             && folder.commits()?.is_empty()
         {
             check_continued(config, &earlier)?;
@@ -142,7 +143,7 @@ pub(crate) fn check_source(
     path: &Path,
 ) -> Result<Option<Checkpoint>> {
     if has_adapters(source) {
-        check(&source.tensors(), &config.trained_outline()?)?;
+        check(&source.tensors(), &startup::model::trained_outline(config)?)?;
         let theirs = match Checkpoint::open(&path.with_file_name(BASE_FOLDER)) {
             Err(dcp::Error::NoIndex(_)) => return Err(missing()),
             theirs => theirs?,
@@ -157,7 +158,7 @@ pub(crate) fn check_source(
 
 /// The tokens in the loss that the frozen output head cannot tell from others.
 pub(crate) fn untrained_tokens(config: &Config, model: &dyn Source) -> Option<Untrained> {
-    let lora = config.extensions().ok()?.lora?;
+    let lora = startup::model::extensions(config).ok()?.lora?;
     if lora.target_modules.contains(&"output".into()) {
         return None;
     }
@@ -207,7 +208,7 @@ fn write(config: &Config, model: &dyn Source, continues: bool, folder: &Folder) 
         path.display()
     ));
     let mut files = vec![(SOURCE_FILE.into(), description(config)?)];
-    files.extend(continues.then(|| (Config::CONTINUED_FILE.into(), Vec::new())));
+    files.extend(continues.then(|| (startup::model::CONTINUED_FILE.into(), Vec::new())));
     write_dcp(model, &path, &files)
 }
 

@@ -9,7 +9,6 @@ use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use common::{console, error::describe};
-use config::{Config, RemoteWeights, Resolved, Start, import::RECIPE_ADVICE};
 use dcp::{
     Checkpoint, Dir, Dtype, FileDigest, Folder,
     convert::{Source, Tensor, cast, to_dcp_with},
@@ -23,6 +22,8 @@ use hub::{
     torchtitan, weights,
 };
 use layouts::model::{Declaration, Outline};
+use settings::Config;
+use startup::{Resolved, Start, import::RECIPE_ADVICE, model::RemoteWeights};
 
 use super::{fresh, frozen};
 use crate::command::checkpoint::{FILE_BYTES, Lines, Selected, has_adapters, is_model_key, locked};
@@ -99,7 +100,9 @@ fn with_batch(commit: Commit, config: &Config, start: &Start) -> Result<Commit> 
 
 /// Whether the job exists, and has not saved since it started from weights in a bucket.
 fn restarts_from_bucket(config: &Config, folder: &Folder) -> Result<bool> {
-    if !config.checkpoint.initial_load_in_hf || Config::recorded(folder.root()).is_none() {
+    if !config.checkpoint.initial_load_in_hf
+        || startup::earlier::recorded_job(folder.root()).is_none()
+    {
         return Ok(false);
     }
     let Some(weights) = RemoteWeights::read(folder.dir())? else { return Ok(false) };
@@ -114,7 +117,7 @@ pub(crate) fn prefetch(config: &Config, start: impl FnOnce() -> Start) -> Result
     let loads = config.model.pretrained.is_some() && config.checkpoint.initial_load_in_hf;
     let is_needed = loads && matches!(start(), Start::New);
     if is_needed {
-        config.initial_source()?;
+        startup::earlier::initial_source(config)?;
     }
     Ok(is_needed)
 }
@@ -124,7 +127,9 @@ pub(crate) fn replace_purged(mine: &Config) -> Result<()> {
     if !mine.uses_lora() && mine.model.hf_assets_path.is_none() {
         return Ok(());
     }
-    let Some(job) = &Config::recorded(&mine.checkpoint_folder()) else { return Ok(()) };
+    let Some(job) = &startup::earlier::recorded_job(&mine.checkpoint_folder()) else {
+        return Ok(());
+    };
     let folder = fresh::folder(mine)?;
     let has_assets = || folder.dir().join(assets::FOLDER).list().map(|names| !names.is_empty());
     let same_model = (&mine.model.pretrained, &mine.model.revision)
@@ -147,7 +152,7 @@ pub(crate) fn replace_purged(mine: &Config) -> Result<()> {
         }
         store_frozen_again(job, &folder).map_err(|error| {
             let why = describe(error);
-            let path = folder.root().join(config::BASE_FOLDER);
+            let path = folder.root().join(startup::model::BASE_FOLDER);
             anyhow!(
                 "the frozen weights in {} are gone, and cannot be copied again: {why}; restore \
                  that folder",
@@ -207,7 +212,7 @@ fn assets_with(config: &Config, mut files: Assets) -> Result<Assets> {
     if let Some(path) = &config.model.hf_assets_path {
         files = assets::overlay(files, assets::read(Path::new(path))?);
     }
-    files.extend(config::chat::custom_template(config)?);
+    files.extend(chat::custom_template(config)?);
     Ok(files)
 }
 
@@ -266,7 +271,8 @@ fn commit(config: &Config, era: u32, step: u64, files: Vec<FileDigest>) -> Resul
 
 /// Checks that what a new job starts from exists, before `--fresh` moves anything.
 pub(crate) fn check_source(config: &Config, rollback: Option<&Path>) -> Result<()> {
-    let path = rollback.map_or_else(|| config.initial_source(), |path| Ok(Some(path.to_owned())));
+    let path = rollback
+        .map_or_else(|| startup::earlier::initial_source(config), |path| Ok(Some(path.to_owned())));
     let Some(path) = path? else { return Ok(()) };
     let opened = match config.checkpoint.initial_load_in_hf && rollback.is_none() {
         true => weights::open(&path).map(drop),
@@ -288,7 +294,8 @@ pub(crate) fn preview(resolved: &Resolved) -> Result<Option<String>> {
     }
     // `initial_source` would download the weights of `model.pretrained`.
     let selects = keys.initial_load_path.is_some() && named.exists();
-    let path = if selects { config.initial_source()? } else { None }.unwrap_or(named.into());
+    let path = if selects { startup::earlier::initial_source(config)? } else { None }
+        .unwrap_or(named.into());
     if !named.exists() || keys.initial_load_in_hf && !weights::are_local(&path) {
         let name = keys.initial_load_path.as_ref().or(config.model.pretrained.as_ref()).or(assets);
         return Ok(
@@ -318,7 +325,7 @@ fn copy(config: &Config, path: &Path, folder: &Folder) -> Result<Option<Commit>>
     }
     check_description(config, path)?;
     if let Some(weights) = RemoteWeights::pin(config, path)? {
-        config::weights::names(config)?.check_head(&*hub::weights::open(path)?)?;
+        startup::model::weights::names(config)?.check_head(&*hub::weights::open(path)?)?;
         weights.with(config, |source| check_model(&source.tensors(), config))??;
         keep_assets(config, files, folder)?;
         return weights.write(folder.dir()).map(|()| None);
@@ -359,22 +366,22 @@ fn with_weights<T>(
     if config.checkpoint.initial_load_in_hf {
         let model = weights::open(path)?;
         if verify == Verify::All {
-            config::weights::names(config)?.check_head(&*model)?;
+            startup::model::weights::names(config)?.check_head(&*model)?;
         }
-        config::weights::with_imported(config, &*model, store)?
+        startup::model::weights::with_imported(config, &*model, store)?
     } else {
         let checkpoint = Checkpoint::open(path)?;
         if verify == Verify::All {
             checkpoint.verify()?;
-            if let Ok(names) = config::weights::names(config) {
+            if let Ok(names) = startup::model::weights::names(config) {
                 names.check_head(&checkpoint)?;
             }
         }
         let loaded = Selected { source: &checkpoint, keep: &|key| is_loaded(config, key) };
         if needs_split(config, &loaded) {
             check_flavor(config)?;
-            let split = torchtitan::split(&loaded, &config::weights::names(config)?)?;
-            return store(&config::weights::fitted(&split, config)?);
+            let split = torchtitan::split(&loaded, &startup::model::weights::names(config)?)?;
+            return store(&startup::model::weights::fitted(&split, config)?);
         }
         let checkpoint = checkpoint.with_torchtitan_names()?;
         match has_adapters(&checkpoint) {
@@ -383,7 +390,7 @@ fn with_weights<T>(
                      from that model"
             ),
             true => store(&checkpoint),
-            false => store(&config::weights::fitted(&checkpoint, config)?),
+            false => store(&startup::model::weights::fitted(&checkpoint, config)?),
         }
     }
 }
@@ -465,7 +472,7 @@ fn check_model(tensors: &[Tensor], config: &Config) -> Result<()> {
     if config.model.footprint.is_some() || config.elastic.worker_bin.is_some() {
         return Ok(());
     }
-    check(tensors, &config.trained_outline()?)
+    check(tensors, &startup::model::trained_outline(config)?)
 }
 
 /// The model's tensors are those of the outline.
@@ -515,11 +522,11 @@ fn same_model(json: &[u8], config: &Config) -> Result<()> {
         *rows = wanted as usize;
     }
     if config.checkpoint.initial_load_in_hf
-        && let Some(why) = config.dropout_warning(&model)
+        && let Some(why) = startup::model::dropout_warning(config, &model)
     {
         bail!("{why}: add --model.disable_dropout to train without it");
     }
-    let other = config::model_json::conflicts(&model, &config.description()?);
+    let other = startup::model::config_json::conflicts(&model, &config.description()?);
     if other.is_empty() {
         return Ok(());
     }

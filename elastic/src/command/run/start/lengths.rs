@@ -5,13 +5,13 @@
 
 use std::num::NonZeroU64;
 
-use config::Config;
 use datasets::{
     Mixture, TokenFile,
     examples::{self, MASKED, STARTS},
     used_tokens,
 };
 use layouts::cost::Fill;
+use settings::Config;
 use trajectory::permutation::Permutation;
 
 use super::{dataset, validation};
@@ -99,7 +99,7 @@ impl Lengths {
     /// Forms the micro-batches of `config` from the sampled sequences.
     pub(crate) fn regroup(&mut self, config: &Config) {
         let batch = config.micro_batch_size().max(1) as usize;
-        let compaction = config.compaction();
+        let compaction = startup::dataset::compaction(config);
         let full = [batch, config.training.seq_len.max(1) as usize];
         // A sample that ends within a micro-batch starts over.
         let count = self.used.len().next_multiple_of(batch);
@@ -203,7 +203,8 @@ fn spread(mixture: &Mixture, seq_len: u64, position: u64, count: u64) -> Option<
 
 #[cfg(test)]
 mod tests {
-    use config::{Resolved, split_arguments};
+    use settings::split_arguments;
+    use startup::Resolved;
 
     use super::*;
 

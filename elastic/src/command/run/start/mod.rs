@@ -1,5 +1,5 @@
 //! What a job starts from: its data, its weights and any stored job, and the settings that follow
-//! from those. `elastic plan` and `elastic init` read them through [`preview`].
+//! from those. [`stages`] has the order.
 
 pub(super) mod batch;
 pub(in crate::command) mod dataset;
@@ -17,6 +17,7 @@ pub(super) mod reader;
 pub(super) mod relaunch;
 pub(super) mod restart;
 pub(super) mod schedule;
+pub(super) mod stages;
 #[cfg(test)]
 mod tests;
 pub(in crate::command) mod validation;

@@ -8,11 +8,12 @@ use std::{
 use actors::agent::{Options, Proposal, Script};
 use anyhow::{Result, ensure};
 use common::{console, error::describe};
-use config::{
-    Config, Resolved,
-    schema::{Reduction, Scope, TensorTransport},
-};
 use job_types::NodeId;
+use settings::{
+    Config, Scope,
+    schema::{Reduction, TensorTransport},
+};
+use startup::Resolved;
 
 use super::initial;
 use crate::{
@@ -71,7 +72,7 @@ pub(crate) fn options(args: &RunArgs, resolved: &Resolved) -> Result<(Options, O
         .is_none_or(|first| is_first.unwrap_or_else(|| names_this_node(first, listen, advertise)));
     if founds && role().checks_start() {
         let nodes_here = 1;
-        config.check_start(config.elastic.min_nodes, nodes_here)?;
+        startup::machine::check_start(&config, config.elastic.min_nodes, nodes_here)?;
     }
     let worker = worker_program(&config)?;
     let timeouts = config.timeouts()?;
@@ -107,7 +108,7 @@ pub(crate) fn options(args: &RunArgs, resolved: &Resolved) -> Result<(Options, O
 }
 
 fn worker_program(config: &Config) -> Result<PathBuf> {
-    let worker = config.worker_program()?;
+    let worker = startup::machine::worker_program(config)?;
     ensure!(
         worker.exists(),
         "worker program {} does not exist: put it next to `elastic`, or set elastic.worker_bin",
@@ -164,7 +165,7 @@ fn difference(mine: &str, theirs: &str) -> String {
     };
     let differences = mine.difference(&theirs);
     let identity = differences.iter().filter(|difference| {
-        config::Key::find(&difference.key).is_some_and(|key| key.scope == Scope::Identity)
+        settings::Key::find(&difference.key).is_some_and(|key| key.scope == Scope::Identity)
     });
     let lines: Vec<String> = identity.map(ToString::to_string).collect();
     let mut text = lines.join(", ");

@@ -5,23 +5,25 @@ use std::{io::ErrorKind, num::NonZeroU64, path::Path};
 
 use actors::agent::restart::{Policy, Previous};
 use anyhow::Result;
+use chat::Prompter;
 use common::{console, error::describe, exit::Exit};
-use config::{
-    Config, Resolved, Start,
-    chat::Prompter,
-    impatience::{self, promptly},
-    startup::Position,
-};
 use datasets::{Corpus, Split, TokenFile};
 use dcp::storage::is_url;
 use prepare::{cache, examples::Leeway};
+use settings::Config;
+use startup::{
+    Resolved, Start,
+    earlier::Position,
+    impatience::{self, promptly},
+};
 
 use super::{
     batch,
-    dataset::{self, check, entries, prepare, prepare_with},
+    dataset::{self, check, entries},
     fresh,
     lengths::Lengths,
     restart::Restart,
+    stages::{prepare, prepare_with},
 };
 use crate::command::{ExitError, grouped, hold::Hold};
 
@@ -129,7 +131,7 @@ fn read_data(resolved: &mut Resolved, standalone: Option<u32>, estimates: bool) 
         bytes += cache::raw_bytes(&path, config)?;
         if bytes > if may_sample { SAMPLED_BYTES } else { PREVIEW_BYTES } {
             unchecked.push(format!("the content of {}, which is large", path.display()));
-        } else if let Ok(cache) = config::dataset::cache_folder(config).canonicalize()
+        } else if let Ok(cache) = startup::dataset::cache_folder(config).canonicalize()
             && let Ok(data) = path.canonicalize()
             && cache.starts_with(data)
         {

@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
 use common::console;
-use config::{Config, Start};
 use datasets::{Split, TokenFile};
 use prepare::{Reader, examples::Leeway};
+use settings::Config;
+use startup::Start;
 
 use crate::{command::ExitError, launch::role};
 

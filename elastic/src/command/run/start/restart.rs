@@ -6,12 +6,13 @@ use std::path::Path;
 use actors::agent::restart::{Policy, Previous, Revision};
 use anyhow::{Result, bail};
 use common::error::describe;
-use config::{Config, RECONFIGURE, Resolved};
 use job::{
     failure::FailureKind,
     state::{JobState, Phase},
 };
 use job_types::Step;
+use settings::{Config, RECONFIGURE};
+use startup::Resolved;
 
 use super::{
     batch::{self, kept_micro_batches},
@@ -248,7 +249,7 @@ impl Policy for Restart {
         let Ok(job) = serde_json::from_str(&previous.config) else { return false };
         let mut wanted = self.wanted(&job);
         // A job of 0.6.0 has no such fact, and gets it with its next change.
-        if let (Some(own), Some(old)) = (&mut wanted.job.script_facts, &job.job.script_facts)
+        if let (Some(own), Some(old)) = (&mut wanted.report.facts, &job.report.facts)
             && !old.contains(ARGUMENTS)
         {
             *own =
@@ -298,18 +299,18 @@ fn planned_end(job: &Config, finished: Step) -> Step {
 /// Keeps a job's seed, and its arguments unless they may change. This node's script may have run
 /// without knowing the job: before that existed, or under a `--fresh` that has taken effect already.
 fn keep_facts(wanted: &mut Config, job: &Config) {
-    let (Some(own), Some(old)) = (&wanted.job.script_facts, &job.job.script_facts) else { return };
+    let (Some(own), Some(old)) = (&wanted.report.facts, &job.report.facts) else { return };
     let keeps_arguments = !wanted.job.reconfigure && old.contains(ARGUMENTS);
     let is_kept =
         |fact: &&str| fact.starts_with("seed=") || keeps_arguments && fact.starts_with(ARGUMENTS);
     let facts =
         own.split("; ").filter(|fact| !is_kept(fact)).chain(old.split("; ").filter(is_kept));
-    wanted.job.script_facts = Some(Vec::from_iter(facts).join("; "));
+    wanted.report.facts = Some(Vec::from_iter(facts).join("; "));
 }
 
 /// Whether a script asks to continue after the early stop that finished its job.
 fn lifts_stop(wanted: &Config, job: &Config) -> bool {
-    wanted.job.script_resumed_at > job.job.script_resumed_at
+    wanted.report.resumed_at > job.report.resumed_at
 }
 
 /// The node that exports follows its own configuration, also after the job has finished.

@@ -1,7 +1,8 @@
 //! Judges whether the learning rate of a restart is the one that the user means.
 
 use anyhow::{Result, ensure};
-use config::{Config, Resolved};
+use settings::Config;
+use startup::Resolved;
 
 use super::dataset::has_own_reader;
 

@@ -5,15 +5,16 @@ use std::{collections::BTreeMap, fs, path::PathBuf};
 
 use actors::agent::restart::Policy;
 use common::{error::describe, exit::Exit};
-use config::{Config, Resolved, Start};
 use datasets::{Split, TokenFile};
 use dcp::{
     Folder, ShardWriter, Value,
     folder::{Commit, Genesis, Record, stage_name},
     write_index,
 };
+use settings::Config;
+use startup::{Resolved, Start};
 
-use super::{dataset, fresh, restart::Restart};
+use super::{dataset, fresh, restart::Restart, stages};
 use crate::{cli::RunArgs, command::hold::Hold};
 
 const PIN: &str = "owner/name@main=aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
@@ -127,7 +128,7 @@ impl User {
 
     fn prepare(&self, data: &str, workers: u32, flags: &str) -> (Config, Start, Training) {
         let mut resolved = self.load(data, workers, flags);
-        dataset::prepare(&mut resolved, None).unwrap();
+        stages::prepare(&mut resolved, None).unwrap();
         let start = resolved.start();
         let config = resolved.config;
         let batch = config.micro_batches().or_else(|| start.micro_batches(&config));
@@ -263,7 +264,7 @@ fn data_1_a_job_whose_reader_cannot_be_known_is_refused_but_a_new_job_is_not() {
         let (job, _, first) = user.prepare("old", 2, "--training.dataset_reader=1");
         user.record(&job, &first, Folders::NoLedger);
         let refusal = |data, flags| {
-            let refused = dataset::prepare(&mut user.load(data, 2, flags), None).err()?;
+            let refused = stages::prepare(&mut user.load(data, 2, flags), None).err()?;
             assert_eq!(refused.exit, Exit::Usage);
             Some(describe(refused.error))
         };

@@ -4,7 +4,7 @@
 use std::{os::unix::process::CommandExt, process::Command};
 
 use common::exit::Exit;
-use config::python;
+use startup::python;
 
 use crate::command::fail;
 

@@ -37,7 +37,7 @@ pub(crate) use args::TorchrunArgs;
 pub(super) use supervisor::supervise;
 
 use common::{console, exit::Exit};
-use config::Config;
+use settings::Config;
 
 use self::rendezvous::Rendezvous;
 use super::machine::preemption::on_signal;

@@ -10,7 +10,6 @@ use std::{
 };
 
 use actors::worker::{AGENT_FD, LIFELINE_FD};
-use config::python;
 use nix::{
     libc,
     sched::{CpuSet, sched_setaffinity},
@@ -18,6 +17,7 @@ use nix::{
     unistd::Pid,
 };
 use serde::{Deserialize, Serialize};
+use startup::python;
 
 use super::{
     TorchrunArgs,

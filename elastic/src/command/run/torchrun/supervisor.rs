@@ -14,7 +14,6 @@ use std::{
 
 use actors::worker::{Applied, Factory, Monitor, Settings, Snapshot, Start, Trainer, TrainerError};
 use common::error::describe;
-use config::Config;
 use job::{
     failure::FailureKind,
     report::{Digests, SCRIPT_FAILED},
@@ -27,6 +26,7 @@ use job_types::{
 };
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
+use settings::Config;
 use transport::collective::Communicator;
 
 use super::{
@@ -117,7 +117,7 @@ impl Factory for SupervisorFactory {
         let config: Config =
             serde_json::from_str(&start.config).map_err(|error| error.to_string())?;
         let digests = Digests { dataset: [0; 32], arithmetic: [0; 32] };
-        let settings = config.worker_settings(digests).map_err(describe)?;
+        let settings = Settings::new(&config, digests).map_err(|error| error.to_string())?;
         for signal in self.0.args.signals().map_err(describe)? {
             // SAFETY: no handler is installed. Schedulers signal every process of a job.
             unsafe { nix::libc::signal(signal as i32, nix::libc::SIG_IGN) };

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, anyhow, bail};
 use common::error::describe;
-use config::{python, query};
+use startup::{machine::query, python};
 
 /// torch has no public function for this, and its first parameter has been renamed.
 const NUMA_CPUS: &str = "

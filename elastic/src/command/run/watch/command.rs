@@ -17,10 +17,10 @@ use actors::agent::{
 };
 use anyhow::{Context, Result, anyhow};
 use common::{console, error::describe, process::die_with_launcher};
-use config::Config;
 use dcp::{Dir, Folder};
 use job_types::JobId;
 use rustix::process::{Pid, Signal, kill_process_group};
+use settings::Config;
 
 use super::{
     log_to,

@@ -6,7 +6,6 @@ use std::{path::PathBuf, sync::atomic::AtomicU64, time::Duration};
 
 use actors::agent::{Request as Ask, Response as Answer, Status};
 use anyhow::{Result, anyhow};
-use config::Config;
 use hyper::{Request, StatusCode, body::Incoming};
 use job::state::Standing;
 use prometheus_client::{
@@ -14,6 +13,7 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge},
     registry::Registry,
 };
+use settings::Config;
 use tokio::net::TcpListener;
 
 use crate::{

@@ -27,7 +27,6 @@ use actors::agent::{
 };
 use anyhow::{Context, Result};
 use common::error::describe;
-use config::{Config, Resolved, Start};
 use job::{
     plan::Timestamp,
     state::{JobState, Phase},
@@ -35,6 +34,8 @@ use job::{
 };
 use job_types::NodeId;
 use parking_lot::Mutex;
+use settings::Config;
+use startup::{Resolved, Start};
 
 use self::{
     command::AfterCheckpoint,

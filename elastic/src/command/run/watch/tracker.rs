@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use config::{Config, Scope, schema::KEYS};
 use job::{plan::Timestamp, state::JobState};
 use serde_json::{Value, json};
+use settings::{Config, Key, Scope};
 
 /// A job, as a tracker shows it.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ impl Run {
         report::redact(&mut config);
         // A script's job has the built-in model's defaults, which would mislead. Others hide none.
         let hidden = json!(config["job"]["script"].is_string().then(Config::default));
-        let settings = KEYS.iter().filter(|key| key.scope != Scope::Node).filter_map(|key| {
+        let settings = Key::all().filter(|key| key.scope != Scope::Node).filter_map(|key| {
             let [value, hidden] = [&config, &hidden].map(|all| &all[key.section][key.name]);
             (!value.is_null() && value != hidden).then(|| (key.full_name(), value.clone()))
         });

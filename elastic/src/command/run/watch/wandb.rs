@@ -24,7 +24,7 @@ const MAX_ANSWER: u64 = 64 << 10;
 
 /// Fails if the client lacks its package or a key.
 pub(super) fn check() -> anyhow::Result<()> {
-    let python = config::python();
+    let python = startup::python();
     let output = Command::new(&python).args(["-c", CLIENT, "check"]).stdin(Stdio::null()).output();
     let output = output.with_context(|| format!("cannot start {}", python.display()))?;
     if !output.status.success() {
@@ -50,7 +50,7 @@ impl Wandb {
 
     /// Starts the client, and waits for its answer: the run's latest `step`, or an `error`.
     fn open(&mut self, run: &Run) -> Result<(), Failure> {
-        let python = config::python();
+        let python = startup::python();
         let unavailable = |why: &str| {
             Failure::Unavailable(format!(
                 "metrics.enable_wandb has no effect: {}: {why}. Install wandb for that Python, or \

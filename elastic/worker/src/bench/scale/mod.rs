@@ -21,7 +21,6 @@ use common::{
     exit::Exit,
     print::{bytes, grouped},
 };
-use config::{Config, Resolved, schema::Device};
 use engine::Engine;
 use layouts::{
     mesh::Mesh,
@@ -29,9 +28,11 @@ use layouts::{
     stragglers::Workload,
 };
 use serde::Serialize;
+use settings::{Config, schema::Device};
+use startup::Resolved;
 
 use super::{Failure, keys, write_json};
-use crate::settings::engine_config;
+use crate::engine_config::engine_config;
 
 type Phase = (&'static str, fn(&Scale) -> Result<Cost>);
 
@@ -168,9 +169,15 @@ impl Scale {
     /// The waves of a step under FSDP, as `[replica][round][wave]`. A round's micro-batches share
     /// an all-gather, and a wave's a reduce-scatter. Rounds are as large as `elastic plan` expects.
     fn rounds(&self) -> Result<Vec<Vec<Vec<Wave>>>> {
-        let (run, mesh) = (self.config.trained_cost(self.mesh)?, self.mesh);
+        let (run, mesh) = (startup::cost::trained_cost(&self.config, self.mesh)?, self.mesh);
         let shares = Workload::even(mesh, run.sharding, run.micro_batches).shares;
-        let size = self.config.costs(mesh, self.config.planned_machine())?.price(mesh).round;
+        let size = startup::cost::on_machine(
+            &self.config,
+            mesh,
+            startup::machine::planned_machine(&self.config),
+        )?
+        .price(mesh)
+        .round;
         let rounds = |at| scatter::rounds(shares.of(at), shares.total(), mesh.shards, size);
         Ok((0..shares.ranks()).map(rounds).collect())
     }

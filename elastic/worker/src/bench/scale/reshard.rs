@@ -3,12 +3,12 @@
 use std::time::Instant;
 
 use anyhow::{Context, Result};
-use config::schema::PeerCopies;
 use job_types::{
     NodeId,
     shard::{Shard, Source},
 };
 use layouts::peers::{Host, Partners};
+use settings::schema::PeerCopies;
 
 use super::{Cost, Scale};
 
@@ -43,7 +43,7 @@ fn shards(&Scale { ref config, mesh, .. }: &Scale) -> Result<Vec<Vec<Shard>>> {
         Ok(Host { node: NodeId::new(&machine)?, domain: None, machine, capacity })
     };
     let hosts = (0..mesh.ranks()).map(host).collect::<Result<Vec<_>>>()?;
-    let partners = Partners::place(mesh, &hosts, &config.peer_policy());
+    let partners = Partners::place(mesh, &hosts, &startup::machine::peer_policy(config));
     Ok((0..mesh.ranks()).map(|rank| partners.shards(mesh, rank).collect()).collect())
 }
 

@@ -4,11 +4,12 @@
 //! calls it with a window. So a job checks it on its GPU before it trains.
 
 use parking_lot::Mutex;
+use settings::schema::ComputePrecision;
 use tch::{Device, Kind, Tensor};
 use transport::collective::Gpu;
 
 use crate::{
-    config::Dtype,
+    config::kind_of,
     device::{Flat, cuda::context, self_check},
     ffi::backward,
     model::{Error, Shape, windowed},
@@ -29,11 +30,11 @@ static CHECKS: Mutex<Vec<(Heads, bool)>> = Mutex::new(Vec::new());
 /// ranks whose check passed. Fails if the GPU cannot be opened.
 pub fn wide_attention_falls_back(
     device: crate::Device,
-    dtype: Dtype,
+    dtype: ComputePrecision,
     shape: &Shape,
 ) -> Result<bool, Error> {
     let device @ Device::Cuda(index) = device.torch() else { return Ok(false) };
-    let kind = dtype.kind();
+    let kind = kind_of(dtype);
     let width = shape.head_dim() as i64;
     let has_kernel = has_kernel(width, context(index)?.properties.capability);
     if kind == Kind::Float || !has_kernel {

@@ -16,10 +16,10 @@ use actors::{
 };
 use anyhow::{Result, bail};
 use common::{console, error::describe};
-use config::Config;
 use time::OffsetDateTime;
 
 use cloud::{Metadata, Provider};
+use settings::Config;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SIGNAL_POLL_TIMEOUT: Duration = Duration::from_secs(2);
