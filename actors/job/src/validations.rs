@@ -12,7 +12,8 @@ use crate::state::JobState;
 
 /// Validation that takes more than this share of a job's time gets a warning.
 pub const COSTLY_SHARE: f64 = 0.2;
-/// The losses that are kept: the lowest, the latest, and the lowest that may have a checkpoint.
+/// The losses that are kept: the one before training, the lowest, the latest, and the lowest that
+/// may have a checkpoint.
 const SCORES: usize = 6;
 
 /// It is stored as JSON, where a missing field has its default.
@@ -87,7 +88,7 @@ impl Validations {
         let mut scores = Vec::from_iter(earlier);
         let best = scores.first().copied();
         // Saves that are yet to commit may fail, so they must not displace the best that has.
-        let is_needed = |old: &Score| [best, saved].contains(&Some(*old));
+        let is_needed = |old: &Score| old.step == Step(0) || [best, saved].contains(&Some(*old));
         scores.retain(|old| is_needed(old) || may_be_saved(old.step));
         scores.sort_by_key(|old| !is_needed(old));
         scores.truncate(SCORES - 1);
@@ -124,7 +125,13 @@ impl Validations {
         self.scores[0]
     }
 
-    /// The same among the steps that have a regular checkpoint.
+    /// The loss before the first step, unless the validation's data has changed since.
+    #[must_use]
+    pub fn before_training(&self) -> Option<f64> {
+        self.scores().find(|it| it.step == Step(0)).map(|it| it.loss)
+    }
+
+    /// The lowest among the steps that have a regular checkpoint.
     #[must_use]
     pub fn best_saved(&self, job: &JobState) -> Option<Score> {
         let is_saved = |step| job.checkpoints.contains_key(&step);

@@ -116,15 +116,24 @@ impl<'a> Prompter<'a> {
         Self { template: self.template.map(Template::legacy), ..self }
     }
 
-    /// The tokens after which the model answers `instruction`.
-    pub fn prompt(&self, instruction: &str) -> Result<Vec<i64>> {
+    /// The tokens after which the model answers `instruction`. The `system` prompt may be empty.
+    pub fn prompt(&self, system: &str, instruction: &str) -> Result<Vec<i64>> {
+        if self.style == PromptStyle::Plain && !system.is_empty() {
+            bail!(
+                "the model was trained with sft.prompt_style = plain, which has no system prompt"
+            );
+        }
         if self.style == PromptStyle::Plain && !instruction.is_empty() {
             let ids = self.tokenizer.encode_one(instruction)?;
             // Add the token that transformers puts before a plain text, unless it is there already.
             let prefix = verbatim::prefix(self.tokenizer).filter(|id| ids.first() != Some(id));
             return Ok(prefix.into_iter().chain(ids).map(i64::from).collect());
         }
-        let record = Instruction { instruction: instruction.into(), ..Instruction::default() };
+        let record = Instruction {
+            system: system.into(),
+            instruction: instruction.into(),
+            ..Instruction::default()
+        };
         let Some(template) = &self.template else {
             let text =
                 if self.style == PromptStyle::Plain { String::new() } else { record.alpaca() };
@@ -132,6 +141,26 @@ impl<'a> Prompter<'a> {
         };
         let add_generation_prompt = true;
         let rendered = template.render(&record.messages(), None, add_generation_prompt)?;
+        Ok(self.tokenize(&rendered)?.into_iter().map(|(id, _)| id.into()).collect())
+    }
+
+    /// The tokens after which the model answers a `chat`, which is a record in JSON. A `system`
+    /// prompt and a last `instruction` are added, unless they are empty.
+    pub fn chat_prompt(&self, chat: &str, system: &str, instruction: &str) -> Result<Vec<i64>> {
+        let chat: Value = serde_json::from_str(chat).context("the chat is not JSON")?;
+        let field = |name| chat.get_attr(name).ok().filter(|it| it.is_true());
+        let added = |role, text: &str| (!text.is_empty()).then(|| message(role, text));
+        let given = field("messages").unwrap_or_default().try_iter()?;
+        let messages =
+            added("system", system).into_iter().chain(given).chain(added("user", instruction));
+        let (tools, variables) = (field("tools"), field("chat_template_kwargs"));
+        let add_generation_prompt = true;
+        let rendered = self.render(
+            &Vec::from_iter(messages),
+            tools.as_ref(),
+            variables.as_ref(),
+            add_generation_prompt,
+        )?;
         Ok(self.tokenize(&rendered)?.into_iter().map(|(id, _)| id.into()).collect())
     }
 

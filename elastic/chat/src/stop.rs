@@ -166,7 +166,7 @@ pub fn add_litgpt_style(job: &Config, files: &mut Assets) -> Result<()> {
     let is_tuned = job.sft.enable;
     let style = if is_tuned { job.sft.prompt_style } else { PromptStyle::Alpaca };
     let prompter = Prompter::with_files(style, files, &tokenizer)?;
-    let first = prompter.prompt("?")?.first().copied();
+    let first = prompter.prompt("", "?")?.first().copied();
     config["add_bos_token"] = json!(first == tokenizer.bos().map(i64::from));
     let class = config["tokenizer_class"].as_str().unwrap_or("PreTrainedTokenizerFast");
     config["tokenizer_class"] = json!(class);

@@ -320,6 +320,13 @@ pub(super) fn open_object(path: &Path) -> io::Result<Box<dyn Object>> {
 }
 
 impl Input {
+    /// Whether it is an image, which a folder may have beside the records that name it.
+    pub(super) fn is_image(&self) -> bool {
+        let extension = self.path.extension().unwrap_or_default();
+        let known = ["png", "jpg", "jpeg", "webp", "gif", "bmp", "tif", "tiff"];
+        known.iter().any(|it| extension.eq_ignore_ascii_case(it))
+    }
+
     /// The fraction of it that is held out.
     pub(super) fn fraction(&self, default: f64) -> f64 {
         self.split.map_or(default, |split| f64::from(split == Split::Validation))

@@ -46,6 +46,13 @@ pub struct ScriptArgs {
     reader: Option<u32>,
     #[arg(long)]
     cache_folder: Option<String>,
+    /// With either of these, the records are also written for TRL.
+    #[arg(long)]
+    pairs: bool,
+    #[arg(long)]
+    images: bool,
+    #[arg(long, default_value_t = 0.0)]
+    val_split_fraction: f64,
 }
 
 #[derive(Serialize)]
@@ -75,6 +82,9 @@ fn prepare(args: &ScriptArgs) -> Result<Prepared, Error> {
     config.training.dataset_reader = Some(args.reader.unwrap_or(Reader::Current as u32));
     config.training.dataset_cache_folder.clone_from(&args.cache_folder);
     config.sft.enable = true;
+    config.sft.images = args.images;
+    config.sft.val_split_fraction = args.val_split_fraction;
+    config.dpo.enable = args.pairs;
     config.sft.columns.0.clone_from(&args.columns);
     let reader = Reader::chosen(&config).ok_or_else(|| {
         Error::Setting(format!(
@@ -87,6 +97,12 @@ fn prepare(args: &ScriptArgs) -> Result<Prepared, Error> {
     let max_length = args.max_length as usize;
     let tokenizer = Tokenizer::open(&args.tokenizer)?;
     if let Ok(file) = TokenFile::open_split(&path, Split::Train) {
+        if config.needs_trl() {
+            return Err(Error::input(
+                &path,
+                "has only tokens, but DPO and images need the raw files",
+            ));
+        }
         let max_length = file.seq_len().and(args.whole_up_to).unwrap_or(max_length);
         // As in the engine, a dataset that does not record its tokenizer passes.
         let own = Tokenizer::of_dataset(&path).ok().flatten();
@@ -98,7 +114,11 @@ fn prepare(args: &ScriptArgs) -> Result<Prepared, Error> {
     }
     let mut prompter = Prompter::new(&config, &tokenizer).map_err(Error::Setup)?;
     let has_template = prompter.stamp().is_some();
-    match Kind::of(&path, &config, &prompter, args.pretraining, reader)? {
+    let kind = match config.needs_trl() {
+        true => Kind::Conversations,
+        false => Kind::of(&path, &config, &prompter, args.pretraining, reader)?,
+    };
+    match kind {
         Kind::Text(key) => {
             config.training.dataset_text_key = key;
             let folder = cache::prepared(&path, &config, Some(tokenizer.clone()), reader)?;

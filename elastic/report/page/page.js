@@ -333,6 +333,9 @@ function render() {
   ]);
   table("checkpoints", ["Step", "Committed", "State"], data.checkpoints.toReversed(),
     ({ step, at, state, error }) => [count(step), moment(at), error ? status(`${state}: ${error}`, false) : state]);
+  $("held-out").hidden = !data.answers.length;
+  table("answers", ["Prompt", "In the data", "Before", "After"], data.answers,
+    ({ prompt, expected, before, after }) => [prompt, expected, before, after]);
   $("storage").hidden = !data.outages.length;
   table("outages", ["Time", "Duration", "Error"], data.outages,
     ({ start, end, why }) => [moment(start), end ? duration(end - start) : "no end recorded", why]);

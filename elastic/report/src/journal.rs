@@ -163,6 +163,8 @@ pub struct Journal {
     pub(crate) history: Option<History>,
     metrics: BTreeMap<String, Metrics>,
     pub(crate) record: Option<JobRecord>,
+    /// What a fine-tuned model has answered to held-out prompts.
+    pub answers: Vec<job_types::answers::Answer>,
     /// The status that a node of the running job has reported.
     pub(crate) live: Option<Overview>,
     /// The points of the record's curve.
@@ -267,6 +269,7 @@ impl Journal {
             dump: None,
             folder: folder.file_name().map(|name| name.to_string_lossy().into_owned()),
             about: None,
+            answers: Vec::new(),
             events: Events::default(),
             history: None,
             metrics: BTreeMap::new(),

@@ -15,6 +15,7 @@ use common::exit::Exit;
 use dcp::Folder;
 use hyper::{Request, StatusCode, body::Incoming, header::HOST, http::uri::Authority};
 use job::overview::Overview;
+use job_types::answers::{self, Answer};
 use parking_lot::Mutex;
 use report::{Journal, set_liveness};
 use tokio::sync::watch;
@@ -108,7 +109,17 @@ fn open(dump: &Path, flags: &RemoteArgs) -> Result<Journal, ExitError> {
         None if has_nodes => {}
         None => return Err(ExitError::msg(Exit::NoJob, no_job(dump))),
     }
+    journal.answers = answers(&folder).unwrap_or_default();
     Ok(journal)
+}
+
+/// The engine keeps them in the checkpoint folder, and so does the package's script, except in a bucket.
+fn answers(folder: &dcp::Folder) -> Option<Vec<Answer>> {
+    let places = [folder.root().to_owned(), folder.root().join("answers")];
+    let read = |place: &std::path::PathBuf| {
+        dcp::Dir::at(place).ok()?.read(answers::FILE, answers::MAX_BYTES).ok()
+    };
+    serde_json::from_slice(&places.iter().find_map(read)?).ok()
 }
 
 fn storage_warning(status: &actors::agent::Status) -> Option<String> {

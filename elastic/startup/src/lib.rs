@@ -36,7 +36,7 @@ pub use self::{
     print::reference,
     resolved::{Fallback, Resolved},
     stages::{
-        Context, Hardware, RESULT_FOLDER, applies_to_scripts, assets_folder, fine_tuning_rate,
-        load, schedule_note,
+        Context, Hardware, RESULT_FOLDER, applies_to_scripts, assets_folder, check_rules,
+        fine_tuning_rate, load, schedule_note,
     },
 };

@@ -63,7 +63,7 @@ impl Resolved {
             ("training", "seq_len") => config.sft.enable && (is_default || is_unset && is_context),
             ("lr_scheduler", "warmup_steps" | "start_step") => is_default,
             ("optimizer", "lr") => is_default && config.loads_weights(),
-            ("validation", "freq" | "steps") => is_default && config.validation.enable,
+            ("validation", "freq" | "steps" | "on_start") => is_default && config.validation.enable,
             ("checkpoint", "keep_best") => {
                 return is_default && (config.validation.enable || config.is_script());
             }

@@ -38,6 +38,13 @@ pub(crate) struct Arguments {
     /// it as an instruction, in the format that it was trained on.
     #[arg(long, default_value = "", hide_default_value = true)]
     prompt: String,
+    /// A system prompt.
+    #[arg(long, value_name = "TEXT", conflicts_with = "raw")]
+    system: Option<String>,
+    /// A chat to answer, as JSON or a file with it: a record as in the training data, with its
+    /// tools. Answers at its end are left out, and --prompt is added as the user's next message.
+    #[arg(long, value_name = "FILE", conflicts_with = "raw")]
+    chat: Option<String>,
     /// Give a fine-tuned model the prompt without a template. The tokenizer's BOS token still
     /// comes first.
     #[arg(long)]
@@ -107,8 +114,16 @@ fn generate(arguments: &Arguments) -> Result<String> {
         .transpose()?;
     let tokenizer = tokenizer(arguments, &config)?;
     let Arguments { prompt, tokens, temperature, seed, .. } = arguments;
-    let (echo, prompt) = match config.sft.enable && !arguments.raw {
-        true => ("", Prompter::new(&config, &tokenizer)?.prompt(prompt)?),
+    let is_chat = arguments.chat.is_some() || arguments.system.is_some();
+    let (echo, prompt) = match (config.sft.enable || is_chat) && !arguments.raw {
+        true => {
+            let prompter = Prompter::new(&config, &tokenizer)?;
+            let system = arguments.system.as_deref().unwrap_or_default();
+            match &arguments.chat {
+                Some(chat) => ("", prompter.chat_prompt(chat, system, prompt)?),
+                None => ("", prompter.prompt(system, prompt)?),
+            }
+        }
         false => (prompt.as_str(), tokenizer.prompt(prompt)?),
     };
     let needs_logits = *tokens > 0 || arguments.logits.is_some();
@@ -149,7 +164,8 @@ fn generate(arguments: &Arguments) -> Result<String> {
         std::fs::write(path, bytes).with_context(|| format!("cannot write {}", path.display()))?;
     }
     let (draw, stop) = ((*temperature, *seed), Stop::new(&config, &tokenizer));
-    Ok(echo.to_owned() + &speak_until(&engine, &tokenizer, &prompt, *tokens, draw, &stop)?)
+    Ok(echo.to_owned()
+        + &speak_until(&engine, &tokenizer, &prompt, *tokens, draw, (&stop, &|| false))?)
 }
 
 /// What the model goes on with after `prompt`, by its tokenizer.
@@ -159,12 +175,13 @@ pub(crate) fn speak_until(
     prompt: &[i64],
     tokens: usize,
     (temperature, seed): (f64, u64),
-    stop: &Stop,
+    (stop, gives_up): (&Stop, &dyn Fn() -> bool),
 ) -> Result<String> {
     let is_end = |id: &i64| stop.tokens.iter().any(|end| i64::from(*end) == *id);
     let end_in = |text: &str| text.find(stop.text.as_ref()?);
     let is_complete = |ids: &[i64]| {
         ids.last().is_some_and(is_end)
+            || gives_up()
             || stop.text.is_some()
                 && tokenizer.decode(ids).is_ok_and(|text| end_in(&text).is_some())
     };

@@ -2,7 +2,9 @@
 
 #![allow(clippy::result_large_err, reason = "the engine's public error type")]
 
+mod answers;
 mod failure;
+mod patience;
 
 use std::{
     cell::Cell,
@@ -58,7 +60,7 @@ use startup::{
 };
 use transport::collective::{self, Communicator, Gpu, HostMesh, Topology};
 
-use self::failure::Cause;
+use self::{answers::Moment, failure::Cause, patience::Patience};
 use crate::{
     bit_flips::BitFlips,
     cuda, dataset,
@@ -108,6 +110,7 @@ pub(crate) struct EngineTrainer {
     partial_hash: PartialHash,
     /// The checksum of the final weights and their validation loss, for later generations.
     final_validation: Option<(u64, f64)>,
+    patience: Patience,
     node: NodeId,
     mesh: Mesh,
     rank: usize,
@@ -161,6 +164,7 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings)> {
         wide_attention_falls_back(device, config.training.mixed_precision_param, &shape)
     });
     arithmetic[1] ^= u8::from(falls_back?);
+    let patience = Patience::new(&config, corpus.digest());
     let settings = Settings::new(&config, Digests { dataset: corpus.digest(), arithmetic })?;
     let folder = start.dump_folder.join("nodes").join(start.node.as_str()).join("ledger");
     let ledger = folder.join(format!("{}.jsonl", std::process::id()));
@@ -187,6 +191,7 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings)> {
         checksums: None,
         partial_hash: PartialHash::default(),
         final_validation: None,
+        patience,
         node: start.node.clone(),
         mesh: Mesh::SOLO,
         rank: 0,
@@ -312,7 +317,15 @@ fn sample(engine: &mut Engine, seed: u64) -> Option<String> {
     let tokenizer = Tokenizer::of_dataset(&engine.config().dataset).ok()??;
     let prompt = tokenizer.prompt("").ok()?;
     let stop = Stop::eos(&tokenizer);
-    speak_until(engine, &tokenizer, &prompt, SAMPLE_TOKENS, (SAMPLE_TEMPERATURE, seed), &stop).ok()
+    speak_until(
+        engine,
+        &tokenizer,
+        &prompt,
+        SAMPLE_TOKENS,
+        (SAMPLE_TEMPERATURE, seed),
+        (&stop, &|| false),
+    )
+    .ok()
 }
 
 /// Process ids come again.
@@ -480,7 +493,12 @@ impl Trainer for EngineTrainer {
         flip_gradient_bits(self.engine()?, flips);
         let limit = self.config.training.max_non_finite_steps;
         self.call(|engine| shards::policy::before_step(engine, limit, cx))?
-            .map_err(|diverged| self.diverged(diverged))
+            .map_err(|diverged| self.diverged(diverged))?;
+        self.judge_patience(cx)
+    }
+
+    fn stops_early(&self) -> bool {
+        self.patience.has_run_out
     }
 
     fn check_integrity(
@@ -641,6 +659,11 @@ impl Trainer for EngineTrainer {
         let batches = self.validation_batches();
         let rank = mesh.rank();
         let loss = self.call(|engine| engine.evaluate(mesh, batches, abort, deadline))?;
+        let step = self.step()?;
+        self.patience.latest = Some((step, loss));
+        if step == Step(0) {
+            self.record_answers(Moment::Before, &mut Context { comm: mesh, abort, deadline })?;
+        }
         Ok((rank == 0).then_some(loss))
     }
 
@@ -681,6 +704,7 @@ impl Trainer for EngineTrainer {
         self.partial_hash = partial;
         let (mut report, checksums) = finished?.map_err(|diverged| self.diverged(diverged))?;
         self.checksums = checksums;
+        self.record_answers(Moment::After, &mut Context { comm: mesh, abort, deadline })?;
         if !self.config.sft.enable && self.engine()?.parameter_count() <= SAMPLE_PARAMETERS {
             // Text needs the whole model.
             self.call(|engine| engine.gather(mesh, deadline))?;

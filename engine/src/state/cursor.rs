@@ -22,6 +22,22 @@ pub(crate) struct Cursor {
     pub(crate) losses: LossMonitor,
     /// The bits of the latest step's loss, if it was finite. It is saved separately too.
     pub(crate) last_loss: Option<u32>,
+    /// Only a job with `validation.patience` keeps it. It is saved separately too.
+    pub(crate) best: Option<BestValidation>,
+}
+
+/// The validation with the lowest loss so far.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BestValidation {
+    /// Identifies what was validated on. Losses on other data cannot be compared.
+    basis: u64,
+    step: Step,
+    loss_bits: u64,
+}
+
+impl BestValidation {
+    /// Its name in a checkpoint's `train_state`, where it is JSON.
+    pub(crate) const KEY: &str = "best_validation";
 }
 
 impl Cursor {
@@ -82,6 +98,19 @@ impl Engine {
     #[must_use]
     pub fn loss_rise(&self) -> Option<Rise> {
         self.position().and(self.cursor.losses.rise(self.config.spikes))
+    }
+
+    /// Takes note of the validation `loss` of `step`, and returns the step with the lowest so far.
+    /// That is part of the state, and repeating a call changes nothing, so any recovery finds the
+    /// same step (TRAJ-1).
+    pub fn best_validation(&mut self, basis: u64, step: Step, loss: f64) -> Step {
+        let new = BestValidation { basis, step, loss_bits: loss.to_bits() };
+        let is_beaten = |best: &BestValidation| {
+            let lowest = f64::from_bits(best.loss_bits);
+            best.basis != basis || loss < lowest || lowest.is_nan() && !loss.is_nan()
+        };
+        self.cursor.best.take_if(|best| is_beaten(best));
+        self.cursor.best.get_or_insert(new).step
     }
 
     /// The cursor at the first sample of the step after `step`.

@@ -15,7 +15,7 @@ use tch::{Device, Kind};
 use trajectory::{LossChain, spikes::LossMonitor};
 
 use super::{
-    cursor::Cursor,
+    cursor::{BestValidation, Cursor},
     save::{CHECKED_STEP, CURSOR, LOSS, LOSS_CHAIN, LOSS_SCALE, UPCAST},
 };
 use crate::{Engine, Error, Progress, config::Training, device::Flat, optimizer::LossScale};
@@ -52,7 +52,12 @@ impl Engine {
         let progress = source.progress(&self.layout)?;
         let cursor = source.cursor(&progress, &self.config.training)?;
         let last_loss = source.loss()?.map(f32::to_bits);
-        let cursor = Cursor { losses: source.loss_monitor()?, last_loss, ..cursor };
+        let cursor = Cursor {
+            losses: source.loss_monitor()?,
+            last_loss,
+            best: source.best_validation()?,
+            ..cursor
+        };
         let checked = format!("train_state.{CHECKED_STEP}");
         let is_unchecked = source.checkpoint.objects().any(|fqn| fqn == checked);
         let trusted = if is_unchecked { Step(source.count(&checked)?) } else { progress.step };
@@ -170,6 +175,16 @@ impl Source<'_> {
             return Ok(None);
         }
         Ok(self.checkpoint.object(&fqn)?.as_float().map(|loss| loss as f32))
+    }
+
+    fn best_validation(&self) -> Result<Option<BestValidation>, Error> {
+        let fqn = format!("train_state.{}", BestValidation::KEY);
+        if !self.checkpoint.objects().any(|known| known == fqn) {
+            return Ok(None);
+        }
+        let best =
+            self.checkpoint.object(&fqn)?.as_str().and_then(|it| serde_json::from_str(it).ok());
+        best.ok_or_else(|| self.mismatch(format!("{fqn} is not a validation")))
     }
 
     /// Without one, the history of the loss begins anew.

@@ -25,6 +25,7 @@ use crate::{
     config::Config,
     device::Flat,
     optimizer::{LossScale, rules::Optimizers},
+    state::cursor::BestValidation,
 };
 
 /// A [`Snapshot`] that a GPU may still be writing to.
@@ -108,6 +109,14 @@ impl Engine {
             if let Some(text) = self.cursor.losses.to_json() {
                 let path = ["train_state".into(), LossMonitor::KEY.into()];
                 copy.object(&format!("train_state.{}", LossMonitor::KEY), &path, Value::Str(text));
+            }
+            if let Some(text) = self.cursor.best.and_then(|it| serde_json::to_string(&it).ok()) {
+                let path = ["train_state".into(), BestValidation::KEY.into()];
+                copy.object(
+                    &format!("train_state.{}", BestValidation::KEY),
+                    &path,
+                    Value::Str(text),
+                );
             }
             if self.state.compute.model().upcasts {
                 copy.object(

@@ -64,6 +64,7 @@ pub(crate) fn config(dataset: &Path) -> Config {
         optimizer: Optimizer { lr: 3e-3, ..Optimizer::default() },
         lr_scheduler: LrScheduler {
             warmup_steps: 3,
+            warmup_ratio: None,
             total_steps: None,
             start_step: 0,
             decay_ratio: Some(0.5),

@@ -3,6 +3,7 @@
 //! The engine and the transport depend on this crate instead of `job`, so a change to the planner
 //! does not rebuild them. Programs use these items through `job`, which re-exports them.
 
+pub mod answers;
 pub mod codec;
 pub mod divergence;
 pub mod explosion;

@@ -65,7 +65,8 @@ pub(super) fn grows(
     let Some(next) = next.filter(|next| next.stages == now.stages) else {
         return worth(plan.members.len(), joiners);
     };
-    let rollout_turns = |mesh: Mesh| view.settings.rollout_batches().div_ceil(mesh.degree());
+    let rollout_batches = view.settings.rollout_batches();
+    let rollout_turns = |mesh: Mesh| rollout_batches.div_ceil(mesh.degree());
     if rollout_turns(next) < rollout_turns(now) {
         // The rollout takes most of such a step.
         return pays(state, view, rollout_turns(now).into(), rollout_turns(next).into());

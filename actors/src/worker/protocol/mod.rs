@@ -159,7 +159,7 @@ struct Held {
     /// The vote's result for the newest applied step. A rank that missed it catches up with this.
     verdict: Option<Vec<u8>>,
     /// The highest step whose validation this worker has reported.
-    validated: Step,
+    validated: Option<Step>,
 }
 
 impl Protocol {
@@ -185,7 +185,7 @@ impl Protocol {
                 lineage: None,
                 loaded: Step(0),
                 verdict: None,
-                validated: Step(0),
+                validated: None,
             },
             writing: None,
             upload: None,
@@ -367,7 +367,7 @@ impl Protocol {
             (Operation::Snapshot { .. }, _) => self.on_snapshot(),
             (Operation::Validate, Output::Validated(loss)) => {
                 if let Some(loss) = loss {
-                    self.held.validated = self.held.validated.max(self.held.step);
+                    self.held.validated = self.held.validated.max(Some(self.held.step));
                     self.report(FromWorker::Validated { step: self.held.step, loss });
                 }
                 self.after_validation();

@@ -68,7 +68,7 @@ impl Protocol {
         match (plan.purpose, member.restore.as_deref()) {
             // The previous generation may have ended before or during this step's validation.
             (Purpose::Train, Some(from)) if self.validates(from.step()) => {
-                self.ask(Question::RepeatValidation, self.held.validated < from.step())
+                self.ask(Question::RepeatValidation, self.held.validated < Some(from.step()))
             }
             (Purpose::Train, _) => self.start_backend(),
             // If no shard has to move, the save needs no backend, which may take minutes to start.

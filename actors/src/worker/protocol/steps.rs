@@ -256,7 +256,8 @@ impl Protocol {
     /// The last step is validated by [`Operation::Finish`].
     pub(super) fn validates(&self, step: Step) -> bool {
         let freq = self.settings.map_or(0, |settings| settings.validation_freq);
-        (Step(1)..self.last_step()).contains(&step) && step.0.is_multiple_of(freq)
+        let first = Step((!self.job.validation.on_start).into());
+        freq > 0 && (first..self.last_step()).contains(&step) && step.0.is_multiple_of(freq)
     }
 
     /// The number of steps from the prepared step to the next scheduled save.

@@ -95,7 +95,8 @@ fn check_stack(folder: &str, parent: &str, top: &[&str], shared: &[&str]) {
     let exported = if parent.is_empty() { exports(&overview) } else { BTreeMap::new() };
     let rows = overview.lines().filter(|line| line.starts_with("//! |"));
     let stack = Vec::from_iter(
-        rows.flat_map(|row| row.split('|').nth(1).unwrap().split('`').skip(1).step_by(2)),
+        rows.filter_map(|row| row.split('|').find(|cell| cell.contains('`')))
+            .flat_map(|cell| cell.split('`').skip(1).step_by(2)),
     );
     let mut unseen = BTreeSet::from_iter(&stack);
     for (path, code) in sources(folder) {

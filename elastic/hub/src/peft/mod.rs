@@ -62,6 +62,11 @@ pub fn base(folder: &Path) -> Option<PathBuf> {
     Adapter::read(folder, Files::Assets).ok().map(|adapter| adapter.base)
 }
 
+/// The configuration and tokenizer files that an adapter's model has once it is merged.
+pub fn merged_assets(folder: &Path) -> Result<Assets> {
+    Ok(Adapter::read(folder, Files::Assets)?.assets)
+}
+
 pub(super) fn weights_file(folder: &Path) -> &'static str {
     WEIGHTS_FILES.into_iter().find(|name| folder.join(name).exists()).unwrap_or(WEIGHTS_FILES[0])
 }

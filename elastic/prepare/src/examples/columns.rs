@@ -35,6 +35,9 @@ pub(super) const CHOSEN: &str = "chosen chosen_response chosen_messages preferre
 pub(super) const REJECTED: &str =
     "rejected rejected_response rejected_messages non_preferred_output";
 
+/// The fields that only DPO and jobs with images read.
+const OF_CHATS: [&str; 4] = ["chosen", "rejected", "images", "image"];
+
 /// The keys and roles of messages that may have other names, like LLaMA-Factory's `tags`.
 const TAGS: [&str; 6] = ["role", "content", "user", "assistant", "tool", "function_call"];
 
@@ -43,7 +46,7 @@ pub(super) struct Columns(Vec<(String, String)>);
 
 impl Columns {
     pub(super) fn parse(entries: &[String]) -> Result<Self, Error> {
-        let names = || FIELDS.into_iter().chain(TAGS);
+        let names = || FIELDS.into_iter().chain(TAGS).chain(OF_CHATS);
         let mut pairs: Vec<(String, String)> = Vec::new();
         for entry in entries {
             let refuse = |why: String| Error::Setting(format!("sft.columns has {entry:?}: {why}"));
@@ -99,7 +102,20 @@ impl Columns {
 
     /// The columns that `sft.columns` names.
     pub(super) fn named(&self) -> Vec<&str> {
-        FIELDS.iter().filter_map(|field| self.mapped(field)).filter(|it| !it.is_empty()).collect()
+        FIELDS
+            .iter()
+            .chain(&OF_CHATS)
+            .filter_map(|field| self.mapped(field))
+            .filter(|it| !it.is_empty())
+            .collect()
+    }
+
+    /// [`Self::all`], with the columns of pairs and images.
+    pub(super) fn with_chats(&self) -> Vec<&str> {
+        let more = OF_CHATS.into_iter().filter_map(|field| self.of(field));
+        let mut all = self.all(Reader::Current);
+        all.extend(more.chain(REJECTED.split(' ')).chain(["question"]));
+        all
     }
 
     /// Every column that this version of `training.dataset_reader` reads.

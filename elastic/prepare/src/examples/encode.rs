@@ -46,6 +46,24 @@ pub(super) struct Encoder<'a> {
 type Tokens = Vec<(u32, Range<usize>)>;
 
 impl Encoder<'_> {
+    /// The sequences of several examples that one record has given.
+    pub(super) fn encode_all(
+        &self,
+        examples: &[Example],
+        remarks: &mut Remarks,
+    ) -> Result<Encoded> {
+        let mut all = Encoded::default();
+        for example in examples {
+            let Encoded { sequences, is_cut, has_excluded, is_plain } =
+                self.encode(example, remarks)?;
+            all.sequences.extend(sequences);
+            all.is_cut |= is_cut;
+            all.has_excluded |= has_excluded;
+            all.is_plain = is_plain;
+        }
+        Ok(all)
+    }
+
     pub(super) fn encode(&self, example: &Example, remarks: &mut Remarks) -> Result<Encoded> {
         let bos = self.tokenizer.bos();
         let eos = self.tokenizer.eos().or(bos).map(|id| (id, true));

@@ -16,7 +16,7 @@ use crate::{
     content::Stored,
     format::{self, Format},
     input::Input,
-    records::{self, is_named},
+    records::{self, Object, is_named},
 };
 
 /// The most files to search for a record. A corpus may have very many.
@@ -52,37 +52,48 @@ impl Kind {
     /// `None` for a file without records.
     fn of_records(input: &Input, forms: &Forms, pretraining: bool) -> Result<Option<Self>, Error> {
         let key = forms.columns.of("text").unwrap_or_default();
-        let progress = AtomicU64::new(0);
-        let scratch = std::env::temp_dir();
-        let mut stored = Stored::open(input, &progress)?;
-        let fields = forms.columns.all(forms.reader);
-        let csv_column = fields.first().copied().unwrap_or_default();
-        let (format, content) =
-            format::detect(stored.content(&scratch)?, input.format, csv_column)?;
-        let Format::Records(table) = format else { return Ok(None) };
         let mut kind = None;
-        let read =
-            records::read_objects(table, content, &fields, forms.reader, &mut |_, record, _| {
-                let has_text = record.iter().any(|(name, _)| is_named(name, key));
-                kind = Some(match forms.example(&record, &mut Remarks::new()) {
-                    _ if pretraining && has_text => Self::text(forms),
-                    Ok(Example::Empty) => return Ok(()),
-                    Ok(Example::Conversation(_)) => Self::Conversations,
-                    // The preparation reports a malformed record.
-                    _ => Self::OtherExamples,
-                });
-                // Stop after this record. The error is only a signal, and is dropped below.
-                Err(Error::Disconnected)
-            });
+        let read = search(input, &forms.columns.all(forms.reader), forms.reader, &mut |record| {
+            let has_text = record.iter().any(|(name, _)| is_named(name, key));
+            kind = match forms.example(&record, &mut Remarks::new()) {
+                _ if pretraining && has_text => Some(Self::text(forms)),
+                Ok(Example::Empty) => None,
+                Ok(Example::Conversation(_)) => Some(Self::Conversations),
+                // The preparation reports a malformed record.
+                _ => Some(Self::OtherExamples),
+            };
+            kind.is_some()
+        });
         match (kind, read) {
             (Some(kind), _) => Ok(Some(kind)),
             // An array of strings has no objects, but is valid as pretraining text.
             (None, Err(Error::Record { .. })) if pretraining => Ok(Some(Self::text(forms))),
-            (None, read) => read.map(|()| Some(Self::OtherExamples)),
+            (None, read) => read.map(|has_records| has_records.then_some(Self::OtherExamples)),
         }
     }
 
     fn text(forms: &Forms) -> Self {
         Self::Text(forms.columns.of("text").unwrap_or_default().into())
+    }
+}
+
+/// Reads the records of a file until one `is_last`. Returns false if it is no file of records.
+pub(super) fn search(
+    input: &Input,
+    fields: &[&str],
+    reader: Reader,
+    is_last: &mut dyn FnMut(Object) -> bool,
+) -> Result<bool, Error> {
+    let progress = AtomicU64::new(0);
+    let scratch = std::env::temp_dir();
+    let mut stored = Stored::open(input, &progress)?;
+    let csv_column = fields.first().copied().unwrap_or_default();
+    let (format, content) = format::detect(stored.content(&scratch)?, input.format, csv_column)?;
+    let Format::Records(table) = format else { return Ok(false) };
+    // The error is only a signal to stop.
+    let mut sink = |_, record, _| if is_last(record) { Err(Error::Disconnected) } else { Ok(()) };
+    match records::read_objects(table, content, fields, reader, &mut sink) {
+        Ok(()) | Err(Error::Disconnected) => Ok(true),
+        Err(error) => Err(error),
     }
 }

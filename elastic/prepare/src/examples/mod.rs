@@ -4,12 +4,16 @@
 //! cached, and every node gets the same bytes from the same files.
 
 mod batch;
+mod chats;
 mod columns;
 mod encode;
+mod first;
+mod images;
 mod kind;
 mod litgpt;
 mod notes;
 mod pack;
+mod pairs;
 mod record;
 mod render;
 mod served;
@@ -52,6 +56,7 @@ use startup::dataset::NOTES_FILE;
 
 use self::{
     batch::Batch,
+    chats::{Chat, Content, Writer},
     columns::Columns,
     encode::{Encoded, Encoder},
     notes::{Notes, Remark, Remarks},
@@ -59,7 +64,12 @@ use self::{
     record::Forms,
     stops::Stops,
 };
-pub use self::{batch::Counts, show::show};
+pub use self::{
+    batch::Counts,
+    first::{Traits, question, traits},
+    images::Linked,
+    show::show,
+};
 pub(super) use self::{kind::Kind, show::escaped, unread::has_prose};
 use super::{
     Error, Reader, cache,
@@ -117,6 +127,9 @@ struct Recipe {
     litgpt: Option<LitgptRecords>,
     #[serde(skip_serializing_if = "Option::is_none")]
     sampling: Option<NonZeroU64>,
+    /// With the data's path, from which those of its images follow.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    chats: Option<(Content, PathBuf)>,
     /// Affects only a printed note, so it is not in the cache key.
     #[serde(skip)]
     skips_padding: bool,
@@ -178,6 +191,7 @@ pub fn prepared(
             .filter(|it| *it < max_len),
         litgpt: if reader > Reader::Third { config.sft.litgpt_records } else { None },
         sampling,
+        chats: Content::of(config).map(|it| (it, std::path::absolute(path).unwrap_or_default())),
         skips_padding: startup::dataset::compaction(config).is_some(),
         tp_times_cp,
     };
@@ -219,6 +233,12 @@ pub fn prepared(
             },
             legacy: legacy.transpose().map_err(Error::Setup)?.map(Prompter::legacy),
             spools: [spool()?, spool()?],
+            chats: recipe
+                .chats
+                .as_ref()
+                .map(|_| Writer::new(out))
+                .transpose()
+                .map_err(Error::write(out))?,
             staging,
             notes: Notes::default(),
             unseen: forms.columns.named(),
@@ -264,6 +284,10 @@ pub fn prepared(
         if builder.is_plain {
             std::fs::write(out.join(PLAIN_FILE), "").map_err(Error::write(out))?;
         }
+        if let Some(writer) = builder.chats.take() {
+            let held_out = builder.spools[Split::Validation as usize].records();
+            writer.finish(|number| held_out.contains(&number)).map_err(Error::write(out))?;
+        }
         builder.publish(tokenizer, sources, out)
     })
 }
@@ -290,6 +314,7 @@ struct Builder<'a> {
     legacy: Option<Prompter<'a>>,
     /// The tokenized examples, indexed by [`Split`].
     spools: [Spool; 2],
+    chats: Option<Writer>,
     staging: Staging,
     notes: Notes,
     /// The columns of `sft.columns` that no record has had so far.
@@ -322,7 +347,7 @@ enum Record {
 impl Builder<'_> {
     /// Reads all inputs. Returns their names and hashes, and notes for the user.
     fn read_all(&mut self, listing: &Listing) -> Result<(Vec<Source>, Vec<String>), Error> {
-        let inputs = &listing.inputs;
+        let (inputs, has_chats) = (&listing.inputs, self.chats.is_some());
         // The legacy reader holds out whole files by their names: their fraction is 1 or 0.
         let is_split = self.legacy.is_some()
             && inputs.iter().any(stored::is_held_out)
@@ -331,7 +356,11 @@ impl Builder<'_> {
             true => self.read(input, f64::from(stored::is_held_out(input))),
             false => self.read(input, input.fraction(self.recipe.validation_fraction)),
         };
-        let sources = inputs.iter().map(read).collect::<Result<_, _>>()?;
+        let sources = inputs
+            .iter()
+            .filter(|it| !(has_chats && it.is_image()))
+            .map(read)
+            .collect::<Result<_, _>>()?;
         Ok((sources, if is_split { Vec::new() } else { listing.notes() }))
     }
 
@@ -340,7 +369,10 @@ impl Builder<'_> {
         let progress = AtomicU64::new(0);
         let scratch = self.staging.path().to_owned();
         let mut stored = Stored::open(input, &progress)?;
-        let fields = self.forms.columns.all(self.forms.reader);
+        let fields = match self.chats {
+            Some(_) => self.forms.columns.with_chats(),
+            None => self.forms.columns.all(self.forms.reader),
+        };
         let first = fields.first().copied().unwrap_or_default();
         let (format, content) = format::detect(stored.content(&scratch)?, input.format, first)?;
         let Format::Records(table) = format else {
@@ -390,15 +422,22 @@ impl Builder<'_> {
 
     fn add(&mut self, batch: &[(Place, Record)], path: &Path, fraction: f64) -> Result<(), Error> {
         let Self { forms, encoder, .. } = &*self;
-        let Recipe { max_len, mask_prompt, .. } = self.recipe;
+        let Recipe { max_len, mask_prompt, chats, .. } = self.recipe;
         let prompter = self.legacy.as_ref().unwrap_or(encoder.prompter);
         let encode = |(_, record): &(Place, Record)| {
             let mut remarks = Remarks::new();
-            let encoded = match record {
-                Record::Current(fields) | Record::Part(fields) => {
+            let mut lines = Vec::new();
+            let encoded = match (record, chats) {
+                (Record::Current(fields), Some((content, _))) => {
+                    let Chat { examples, lines: found } =
+                        content.read(forms, fields, &mut remarks)?;
+                    lines = found;
+                    encoder.encode_all(&examples, &mut remarks)?
+                }
+                (Record::Current(fields) | Record::Part(fields), _) => {
                     encoder.encode(&forms.example(fields, &mut remarks)?, &mut remarks)?
                 }
-                Record::Legacy(record) => {
+                (Record::Legacy(record), _) => {
                     let sequences = prompter.encode(&record.example()?)?;
                     // The legacy reader compares no prompts, so the later rules find that warning.
                     let values = record.values.iter().map(|it| minijinja::value::Serde(it).into());
@@ -409,7 +448,7 @@ impl Builder<'_> {
                     Encoded { sequences, ..Encoded::default() }
                 }
             };
-            anyhow::Ok((encoded, remarks))
+            anyhow::Ok((encoded, lines, remarks))
         };
         let encoded: Vec<_> = batch.par_iter().map(encode).collect();
         for ((place, record), outcome) in batch.iter().zip(encoded) {
@@ -424,13 +463,15 @@ impl Builder<'_> {
                 }
                 place.error(path, format!("cannot be used: {}", escaped(&message)))
             });
-            let (Encoded { mut sequences, is_cut, has_excluded, is_plain }, mut remarks) = outcome?;
+            let (Encoded { mut sequences, is_cut, has_excluded, is_plain }, lines, mut remarks) =
+                outcome?;
             let is_long = is_cut || sequences.iter().any(|tokens| tokens.len() > *max_len);
             sequences.iter_mut().for_each(|tokens| tokens.truncate(*max_len));
             // The first token is never predicted, so it does not count as a response.
             sequences.retain(|tokens| tokens.iter().skip(1).any(|(_, is_response)| *is_response));
             remarks.extend(match (sequences.is_empty(), is_long) {
                 _ if matches!(remarks.first(), Some(Remark::Rejected(_))) => None,
+                _ if remarks.contains(&Remark::EqualSides) => None,
                 (true, true) => Some(Remark::TooLong),
                 (true, false) => Some(Remark::WithoutResponse),
                 (false, _) => is_long.then_some(Remark::Truncated),
@@ -441,12 +482,23 @@ impl Builder<'_> {
             if sequences.is_empty() {
                 continue;
             }
-            let number = self.latest.unwrap_or_else(|| self.number_of(&sequences));
+            let number = self.latest.unwrap_or_else(|| self.number_of(&(&sequences, &lines)));
             self.latest = Some(number);
             // Rounding up gives even a small file a validation set.
             let held_out = |records: u32| (f64::from(records) * fraction).ceil();
             let is_held_out = held_out(number) < held_out(number.saturating_add(1));
             let split = if is_held_out { Split::Validation } else { Split::Train };
+            if let Some(writer) = &mut self.chats {
+                let added = writer.add(
+                    &lines,
+                    (split, number),
+                    path,
+                    format!("{place} of {}", path.display()),
+                );
+                added.map_err(|error| {
+                    place.error(path, format!("cannot be used: {}", escaped(&describe(error))))
+                })?;
+            }
             self.notes.kept += 1;
             self.notes.measure(sequences.iter().map(Vec::len).max().unwrap_or(0), *place, path);
             self.is_plain &= is_plain;

@@ -66,6 +66,10 @@ pub(super) enum Remark {
     Media(String),
     /// This field has no effect.
     Ignored(String),
+    /// A preference pair that teaches nothing.
+    EqualSides,
+    /// A chat with images that has several answers.
+    SplitAnswers,
 }
 
 impl Remark {
@@ -267,7 +271,13 @@ fn line(remark: &Remark, (count, first): &(usize, String), seq_len: usize) -> Op
         ),
         Remark::Media(field) => format!(
             "{WARNING}\"{field:.60}\" has images or other binary data in {records}, but only \
-             text is trained on: remove the records whose answers depend on them"
+             text is trained on: set sft.images, or remove the records whose answers depend on them"
+        ),
+        Remark::EqualSides => {
+            format!("skipped {records} whose chosen and rejected answers are equal")
+        }
+        Remark::SplitAnswers => format!(
+            "each answer is an example of its own in {records}, so that only answers are in the loss"
         ),
         Remark::Ignored(_) => return None,
     };

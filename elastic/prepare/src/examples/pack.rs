@@ -63,10 +63,15 @@ impl Spool {
         tokens.iter().try_for_each(|token| self.file.write_all(&token.to_le_bytes()))
     }
 
+    /// The numbers of the records that have an example here.
+    pub(super) fn records(&self) -> BTreeSet<u32> {
+        self.records.iter().copied().collect()
+    }
+
     /// Removes the examples of the records that `other` has too, and returns their number. Nothing
     /// may be pushed afterwards.
     pub(super) fn remove_records_of(&mut self, other: &Self) -> usize {
-        let (unwanted, before) = (BTreeSet::from_iter(&other.records), self.examples.len());
+        let (unwanted, before) = (other.records(), self.examples.len());
         let all = self.examples.iter().copied().zip(self.records.iter().copied());
         (self.examples, self.records) = all.filter(|(_, it)| !unwanted.contains(it)).unzip();
         before - self.examples.len()

@@ -80,10 +80,10 @@ struct Record<'a> {
 
 /// The label of a token that is not in the loss.
 const IGNORED: i64 = -100;
-const MESSAGES: [&str; 3] = ["messages", "conversations", "conversation"];
-const PROMPT: [&str; 2] = ["instruction", "prompt"];
+pub(super) const MESSAGES: [&str; 3] = ["messages", "conversations", "conversation"];
+pub(super) const PROMPT: [&str; 2] = ["instruction", "prompt"];
 const INPUT: [&str; 3] = ["input", "context", "query"];
-const RESPONSE: [&str; 3] = ["output", "response", "completion"];
+pub(super) const RESPONSE: [&str; 3] = ["output", "response", "completion"];
 
 impl Record<'_> {
     fn example(&mut self, remarks: &mut Remarks) -> Result<Example> {
@@ -388,7 +388,7 @@ fn as_messages(value: &Value) -> Option<Vec<Value>> {
 }
 
 /// The messages in a value, which may be JSON in a string. The first must have a role.
-fn written_messages(value: &Value) -> Option<Vec<Value>> {
+pub(super) fn written_messages(value: &Value) -> Option<Vec<Value>> {
     as_messages(&decoded(value.clone())).filter(|messages| messages.first().is_some_and(has_role))
 }
 
@@ -421,7 +421,7 @@ fn text(field: Option<(String, Value)>) -> Result<String> {
 }
 
 /// Null, or empty. Tables have these where JSON leaves a field out.
-fn is_blank(value: &Value) -> bool {
+pub(super) fn is_blank(value: &Value) -> bool {
     match value.as_str() {
         Some(text) => text.is_empty(),
         None => value.is_none() || value.len() == Some(0),

@@ -14,27 +14,53 @@ use super::NOTES_FILE;
 /// Preceding tokens to decode along with a span, because they determine its leading space.
 const CONTEXT_TOKENS: usize = 8;
 
+/// Some examples as TRL has collated them. A dry run of the package's script writes the file.
+const COLLATED_FILE: &str = "collated.json";
+
+#[derive(serde::Deserialize)]
+struct Collated {
+    title: String,
+    input_ids: Vec<u32>,
+    labels: Vec<i64>,
+}
+
 /// Prints `count` evenly spaced training examples of a prepared dataset, and then its notes.
 /// Fails if the dataset cannot be read.
 pub fn show(folder: &Path, count: usize) -> Result<(), Box<dyn std::error::Error>> {
     let file = TokenFile::open_split(folder, Split::Train)?;
     let tokenizer = Tokenizer::of_dataset(folder)?.ok_or("the dataset has no tokenizer")?;
     let has_color = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    let mut total = 0;
-    for_each_example(&file, &mut |_| total += 1)?;
-    let count = count.min(total);
-    let (mut index, mut shown) = (0, 0);
-    for_each_example(&file, &mut |tokens| {
-        if shown < count && index == shown * total / count {
-            let trained = tokens.iter().filter(|token| *token & MASKED == 0).count();
-            let length = counted(tokens.len(), "token");
-            let text = format_example(tokens, &tokenizer, has_color);
-            let title = format!("example {} of {total}", index + 1);
-            print(&format!("{title}: {length}, {trained} in the loss\n{text}\n"));
-            shown += 1;
+    let print_example = |title: &str, tokens: &[u32]| {
+        let trained = tokens.iter().filter(|token| *token & MASKED == 0).count();
+        let text = format_example(tokens, &tokenizer, has_color);
+        print(&format!(
+            "{title}: {}, {trained} in the loss\n{text}\n",
+            counted(tokens.len(), "token")
+        ));
+    };
+    if let Ok(json) = std::fs::read(folder.join(COLLATED_FILE)) {
+        let examples: Vec<Vec<Collated>> = serde_json::from_slice(&json)?;
+        let count = count.min(examples.len());
+        for row in (0..count).flat_map(|at| &examples[at * examples.len() / count]) {
+            let flagged = |(id, label): (&u32, &i64)| if *label < 0 { id | MASKED } else { *id };
+            print_example(
+                &row.title,
+                &Vec::from_iter(row.input_ids.iter().zip(&row.labels).map(flagged)),
+            );
         }
-        index += 1;
-    })?;
+    } else {
+        let mut total = 0;
+        for_each_example(&file, &mut |_| total += 1)?;
+        let count = count.min(total);
+        let (mut index, mut shown) = (0, 0);
+        for_each_example(&file, &mut |tokens| {
+            if shown < count && index == shown * total / count {
+                print_example(&format!("example {} of {total}", index + 1), tokens);
+                shown += 1;
+            }
+            index += 1;
+        })?;
+    }
     let notes = std::fs::read_to_string(folder.join(NOTES_FILE));
     let notes = notes.as_deref().unwrap_or("the dataset has no counts of its records");
     notes.lines().for_each(|line| print_line(&escaped(line)));

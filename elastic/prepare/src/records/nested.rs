@@ -94,7 +94,14 @@ pub(super) fn value(
         DataType::Struct(fields) => {
             let (mut members, mut is_json) = (Vec::new(), is_json);
             for (field, column) in fields.iter().zip(array.as_struct().columns()) {
-                let member = value(column, row, is_json, bytes)?;
+                // The hub's tables keep an image's file in this member.
+                let is_file = field.name() == "bytes" && has_binary(field.data_type());
+                let member = match text(column, row).filter(|_| is_file && !column.is_null(row)) {
+                    Some(file) => {
+                        add_size(bytes, file.len()).map(|()| Value::from_bytes(file.to_vec()))?
+                    }
+                    None => value(column, row, is_json, bytes)?,
+                };
                 // A column has the fields of all its rows, and null for those that one lacks.
                 members.extend((!member.is_none()).then(|| (field.name().as_str(), member)));
                 is_json = is_json.get(count_leaves(field)..).unwrap_or_default();

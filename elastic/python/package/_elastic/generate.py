@@ -23,6 +23,8 @@ def parse() -> argparse.Namespace:
     add("path", help=argparse.SUPPRESS)
     add("--ckpt", metavar="DIR")
     add("--prompt", default="")
+    add("--system", help="a system prompt")
+    add("--chat", type=json.loads, default={}, help="a record with messages and tools")
     add("--raw", action="store_true", help="give the prompt without the chat template")
     add("--tokens", "--max-new-tokens", "--max_new_tokens", type=int, default=500)
     add("--temperature", type=float, default=0.8, help="0 is greedy decoding")
@@ -30,6 +32,8 @@ def parse() -> argparse.Namespace:
     args = parser.parse_args()
     if args.tokens < 1 or not args.temperature >= 0:
         parser.error("--tokens must be positive, and --temperature must not be negative")
+    if args.raw and (args.chat or args.system):
+        parser.error("--raw takes no --chat or --system")
     return args
 
 
@@ -90,8 +94,16 @@ def generate(args: argparse.Namespace, scratch: Path) -> str:
     folder = Path(args.path) if args.action == "load" else export(args.action, args.path, scratch)
     model, tokenizer = load(folder)
     if is_chat := bool(tokenizer.chat_template) and not args.raw:
-        messages = [{"role": "user", "content": args.prompt}]
-        ids = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=True)
+        messages = args.chat.get("messages", [])
+        messages += [{"role": "user", "content": args.prompt}] if args.prompt or not messages else []
+        if args.system is not None:
+            messages = [one for one in messages if one["role"] != "system"]
+            messages.insert(0, {"role": "system", "content": args.system})
+        options = args.chat.get("chat_template_kwargs", {}) | {"add_generation_prompt": True}
+        tools = args.chat.get("tools")
+        ids = tokenizer.apply_chat_template(messages, tools, return_dict=True, **options)
+    elif args.chat or args.system:
+        raise ValueError("--chat and --system need a model with a chat template")
     else:
         ids = tokenizer(args.prompt or tokenizer.bos_token or "")
     if not ids["input_ids"]:

@@ -9,6 +9,7 @@ worker's GPU, also for the models that transformers and PEFT load.
 from typing import Any
 
 from ._callbacks import StepInfo, ValidationInfo, stop
+from ._chats import read_chats
 from ._examples import read_examples
 from ._fit import fit
 from ._gpus import confine_libraries
@@ -30,6 +31,7 @@ __all__ = [
     "fit",
     "hf",
     "per_process",
+    "read_chats",
     "read_examples",
     "steps",
     "stop",

@@ -44,6 +44,9 @@ PROBE = "Do:\n\n1. It's  HE'LL\r\n    3 is 1200345.\t(x)/y!\n aB e\u0301 \ufb01 
 class Examples(torch.utils.data.Dataset[dict[str, list[int]]]):
     """The `input_ids` and `labels` of each example, read from the cache on demand."""
 
+    # The examples whose lengths `elastic plan` reads.
+    _sample = 1024
+
     def __init__(
         self,
         folder: str,
@@ -148,12 +151,27 @@ class Examples(torch.utils.data.Dataset[dict[str, list[int]]]):
             raise ValueError(message)
         warn(message)
 
+    def _fingerprint(self) -> str:
+        return f"tokens {self._file.fingerprint():x}"
+
+    def _longest(self) -> int:
+        return self._file.longest()
+
+    def _shown(self) -> str:
+        """The folder for `--print-examples`."""
+        return self._folder
+
     def _description(self) -> dict[str, object]:
         """What a model's description says about its data. See `description.py`."""
         template = self.chat_template if isinstance(self.chat_template, str) else None
         is_plain = Path(self._folder, PLAIN_FILE).exists()
         has_answers = Path(self._folder, NOTES_FILE).exists() and not is_plain
         return {"has_answers": has_answers, "chat_template": template}
+
+
+def examples_of(trainer: Any) -> Any:
+    """A trainer's training set, or the `Chats` that it is made of."""
+    return getattr(trainer, "_examples", trainer.train_dataset)
 
 
 def evenly_spaced(items: Sequence[int], count: int) -> list[int]:
@@ -206,6 +224,21 @@ def read_examples(
         batch = collator([examples[0], examples[1]])
         ```
     """
+    options: dict[str, Any] = {"columns": columns, "reader": reader, "cache_folder": cache_folder}
+    flags = ["--pretraining"] if pretraining else []
+    return prepare_examples(data, tokenizer, flags, max_length, context_length, **options)
+
+
+def prepare_examples(
+    data: str | os.PathLike[str],
+    tokenizer: Any,
+    flags: list[str],
+    max_length: int | None = None,
+    context_length: int | None = None,
+    columns: str = "",
+    reader: int | None = None,
+    cache_folder: str | os.PathLike[str] | None = None,
+) -> Examples:
     if max_length is not None and (not isinstance(max_length, int) or max_length < 2):
         raise ValueError(f"max_length must be an integer of at least 2, not {max_length!r}")
     if not getattr(tokenizer, "is_fast", False):
@@ -221,7 +254,7 @@ def read_examples(
             # 0.3.0 did not record the reader's version.
             run.reader = int(run.stored.facts.get("reader", 4))
         reader = run.reader
-    flags = [f"--data={os.fspath(data)}"]
+    flags = [*flags, f"--data={os.fspath(data)}"]
     if max_length is None and (reader or NEWEST_READER) >= WHOLE_READER:
         context = int(min(context_length or tokenizer.model_max_length, LONGEST_CONTEXT))
         flags += [f"--whole-up-to={context}"]
@@ -229,7 +262,6 @@ def read_examples(
     max_length = max_length or USUAL_LENGTH
     flags += [f"--max-length={max_length}"]
     flags += [f"--columns={columns}"] if columns else []
-    flags += ["--pretraining"] if pretraining else []
     flags += [] if reader is None else [f"--reader={reader}"]
     flags += [] if cache_folder is None else [f"--cache-folder={os.fspath(cache_folder)}"]
     with tempfile.TemporaryDirectory() as folder:

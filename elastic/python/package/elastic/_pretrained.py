@@ -1,5 +1,6 @@
 """Loads a language model of transformers for training. It imports transformers only when used."""
 
+import functools
 import itertools
 import json
 import os
@@ -15,8 +16,9 @@ from torch import nn
 
 from _elastic import launch, native
 
-from ._examples import Examples
+from ._examples import Examples, examples_of
 from ._hf.tiled_loss import tile_loss
+from ._model import answers, merged
 from ._model.converted import map_converted_weights
 from ._model.description import REVISION, describe, samples
 from ._model.dry_run import empty_model
@@ -31,7 +33,8 @@ class Pretrained:
     """A causal language model of transformers, in the class that it was published as.
 
     Args:
-        name: A model on the Hugging Face hub, or a folder. Its own code is never run.
+        name: A model on the Hugging Face hub, or a folder. Its own code is never run. A folder with
+            an adapter is first merged into `base-DIGEST` in the job's dump folder.
         revision: Its branch, tag or commit.
         cache_folder: Where weights are kept that transformers converts as it loads them, such as
             experts. The default is `elastic` under `XDG_CACHE_HOME` or `~/.cache`.
@@ -52,11 +55,15 @@ class Pretrained:
         import transformers
 
         library: Any = transformers
+        vocabulary = name
+        if merged.is_adapter(name):
+            name, revision = merged.with_weights(name)
+            vocabulary = vocabulary if Path(vocabulary, "tokenizer.json").exists() else name
         self._name = name
         self._revision = revision
         self._cache_folder = cache_folder
         self._is_from_scratch = False
-        options = {"revision": revision, "trust_remote_code": False}
+        options: dict[str, Any] = {"revision": revision, "trust_remote_code": False}
         stored, _ = library.PretrainedConfig.get_config_dict(name, revision=revision)
         if (kind := stored.get("model_type")) and kind not in library.CONFIG_MAPPING:
             raise ValueError(
@@ -75,7 +82,8 @@ class Pretrained:
         with torch.device("meta"):
             self._skeleton = self._class._from_config(self._config)
         # The tokenizers of mistral-common have no chat template.
-        tokenizer = library.AutoTokenizer.from_pretrained(name, mistral_format=False, **options)
+        options |= {"mistral_format": False} | ({} if vocabulary == name else {"config": self._config})
+        tokenizer = library.AutoTokenizer.from_pretrained(vocabulary, **options)
         # Without its files, transformers makes a tokenizer that has no words.
         if len(tokenizer) <= len(tokenizer.added_tokens_decoder) + 1:
             raise ValueError(f"{name} has no tokenizer: add the model's tokenizer.json")
@@ -147,6 +155,30 @@ class Pretrained:
             enable = getattr(model, "activation_checkpointing_enable", None)
             (enable or model.gradient_checkpointing_enable)({"use_reentrant": False})
         return model
+
+    def processor(self) -> Any:
+        """Loads the model's processor of images, and gives its chat template to `tokenizer`.
+
+        Example:
+            ```python
+            processor = elastic.Pretrained("vision-model").processor()
+            ```
+        """
+        import transformers
+
+        library: Any = transformers
+        if self._config.get_text_config() is self._config or not self._processor:
+            raise ValueError(f"{self._name} has no processor for images: turn sft.images off")
+        try:
+            options = {"revision": self._revision, "trust_remote_code": False}
+            processor = library.AutoProcessor.from_pretrained(self._name, **options)
+        except ImportError as error:
+            raise ValueError(f"images need pillow and torchvision: {error}") from None
+        self.tokenizer.chat_template = processor.chat_template or self.tokenizer.chat_template
+        if not self.tokenizer.chat_template:
+            raise ValueError(f"{self._name} has no chat template for images: use its chat model")
+        processor.tokenizer = self.tokenizer
+        return processor
 
     def lora_targets(self, names: Iterable[str] = ("all-linear",)) -> list[str]:
         """Selects linear layers of the text model, for the `target_modules` of PEFT.
@@ -241,7 +273,7 @@ class Pretrained:
         shutil.rmtree(folder if is_staging else scratch, ignore_errors=True)
         self.save_processor(saved)
         trainer.save_model(str(saved))
-        model, examples = trainer.model, trainer.train_dataset
+        model, examples = trainer.model, examples_of(trainer)
         try:
             # A script may have trained or changed a weight before it froze it.
             trained = text_parameters(model) | {p for p in model.parameters() if p.requires_grad}
@@ -260,6 +292,26 @@ class Pretrained:
             )
         replace_result(saved, Path(folder).absolute())
         shutil.rmtree(scratch)
+
+    def record_answers(self, trainer: Any) -> None:
+        """Adds the answers to three held-out prompts, before and after training, to the report.
+
+        It does nothing outside a job, and warns if the model does not fit on one device.
+
+        Args:
+            trainer: A `Trainer` that has trained the model from `load`, and saved it.
+
+        Example:
+            ```python
+            source.record_answers(trainer)
+            ```
+        """
+        if launch.current and trainer.eval_dataset and not self._is_from_scratch:
+            try:
+                load = functools.partial(self.load, activation_checkpointing=False)
+                answers.record(launch.current, trainer, self.tokenizer, load)
+            except Exception as error:  # The job is as good without them.
+                warn(f"the report has no answers to held-out prompts: {error}")
 
     def save_processor(self, folder: str | os.PathLike[str]) -> None:
         """Writes the settings of a multimodal model's processor, which `Trainer` does not save.

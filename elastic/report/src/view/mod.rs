@@ -41,6 +41,7 @@ pub struct View<'a> {
     reason: Option<&'a str>,
     error: Option<&'a str>,
     digests: Option<&'a ResultDigests>,
+    answers: &'a [job_types::answers::Answer],
     step: u64,
     loss: Option<f32>,
     validation_loss: Option<f64>,
@@ -124,6 +125,7 @@ impl Journal {
         validations
             .extend(observed.validations.iter().map(|(&at, &loss)| (at, loss)).chain(at_end));
         validations.sort_by_key(|(at, _)| *at);
+        view.answers = &self.answers;
         view.series = Series::of(&steps, &validations);
         view.series_by_step = Series::without_rolled_back(&steps, &validations);
         view.validation_loss = validations.last().and_then(|(_, loss)| *loss);

@@ -1,5 +1,6 @@
 //! `elastic init`: writes a starter job, or the files of a spot fleet.
 
+mod kind;
 pub(super) mod spot;
 
 use std::{
@@ -17,6 +18,7 @@ use common::{error::describe, exit::Exit};
 use serde_json::json;
 use settings::Config;
 
+use self::kind::Kind;
 use super::{ExitError, print};
 
 /// The placeholders in the starters.
@@ -56,6 +58,9 @@ pub(super) struct StarterArgs {
     /// Your data, instead of a file of examples.
     #[arg(long, value_name = "PATH", requires = "with_data")]
     data: Option<String>,
+    /// Write a DPO job, even if the preference pairs could also be trained on as chats.
+    #[arg(long, requires = "finetune", requires = "data")]
+    dpo: bool,
     /// Make the script start from random weights.
     #[arg(long, requires = "trainer")]
     from_scratch: bool,
@@ -169,15 +174,22 @@ pub(super) fn run(folder: &Path, mut args: StarterArgs) -> Result<Exit, ExitErro
     }
     args.fleet.check_machines()?;
     args.warnings().iter().for_each(|warning| eprintln!("elastic: warning: {warning}"));
+    let kind = args.finetune.as_deref();
+    let kind = kind.map_or_else(Kind::default, |model| {
+        Kind::of(model, data.as_deref().unwrap_or_default(), args.dpo)
+    });
+    let name = kind.file();
     // `write` refuses an existing job file, and must not wait for the hub.
-    let is_new = !folder.join("finetune.toml").exists();
+    let is_new = !folder.join(name).exists();
     let is_foreign =
         |model: &String| is_new && model != FINETUNE_MODEL && needs_transformers(model);
-    let is_foreign = args.finetune.as_ref().is_some_and(is_foreign);
+    let is_foreign = kind.needs_trl() || args.finetune.as_ref().is_some_and(is_foreign);
     let sized = match args.finetune.as_deref().zip(data.as_deref()) {
         Some((model, data)) if is_new && !is_foreign => args.fleet.sized_starter(model, data),
         _ if is_new && args.fleet.names_machines() => {
-            let why = if is_foreign {
+            let why = if kind.needs_trl() {
+                "TRL trains the job"
+            } else if is_foreign {
                 "the built-in engine lacks this model"
             } else {
                 "there is no --data"
@@ -189,14 +201,14 @@ pub(super) fn run(folder: &Path, mut args: StarterArgs) -> Result<Exit, ExitErro
     };
     let finetune_commands = format!(
         "train on this machine's GPUs, or on its CPU if it has none:\n  \
-         elastic run finetune.toml\n\
+         elastic run {name}\n\
          to estimate its time and cost on spot GPUs, with a machine's price for an hour:\n  \
-         elastic plan finetune.toml {} --price DOLLARS",
+         elastic plan {name} {} --price DOLLARS",
         args.fleet.plan_flags()
     );
     let (mut files, commands) = match (&args.finetune, &args.trainer) {
         (Some(model), _) => (
-            vec![("finetune.toml", finetune_file(model, data.as_deref(), sized.as_ref()))],
+            vec![(name, kind.adapted(finetune_file(model, data.as_deref(), sized.as_ref())))],
             &*finetune_commands,
         ),
         (_, Some(model)) => (
@@ -224,9 +236,18 @@ pub(super) fn run(folder: &Path, mut args: StarterArgs) -> Result<Exit, ExitErro
     }
     let mut install = String::new();
     if args.trainer.is_some() || is_foreign {
-        let mut packages = "transformers accelerate peft".to_owned();
+        let mut packages = ["transformers", "accelerate", "peft"]
+            .iter()
+            .chain(kind.packages())
+            .copied()
+            .collect::<Vec<_>>()
+            .join(" ");
         if folder.join(REQUIREMENTS).symlink_metadata().is_err() {
-            files.push((REQUIREMENTS, PACKAGES.into()));
+            files.push((
+                REQUIREMENTS,
+                PACKAGES.to_owned()
+                    + &String::from_iter(kind.packages().iter().map(|it| format!("{it}\n"))),
+            ));
             packages = format!("-r {REQUIREMENTS}");
         }
         install =

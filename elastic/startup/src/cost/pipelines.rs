@@ -1,4 +1,4 @@
-//! Whether a job can work with the nodes that it begins with: what no key says alone.
+//! Whether a pipeline can work with the nodes that its job begins with.
 
 use anyhow::{Result, bail};
 use settings::Config;

@@ -146,10 +146,15 @@ pub fn finetune_keys(
     let has_precision = import.peek("precision").is_some();
     import.default_to("logger_name", "tensorboard");
     let names_targets = TARGETS.iter().any(|(switch, ..)| import.peek(switch).is_some());
-    let has_warmup = import.peek("train.lr_warmup_steps").is_some();
+    // Unless they are given, these are fitted to the job's length.
+    let fitted = [
+        ("train.lr_warmup_steps", "lr_scheduler.warmup_steps"),
+        ("eval.interval", "validation.freq"),
+    ];
+    let fitted = Vec::from_iter(fitted.into_iter().filter(|(flag, _)| import.peek(flag).is_none()));
     litgpt::convert(&mut import)?;
-    if !has_warmup {
-        import.ours.remove("lr_scheduler.warmup_steps");
+    for (_, key) in fitted {
+        import.ours.remove(key);
     }
     if !counts_examples {
         import.set("sft.packing", false)?;

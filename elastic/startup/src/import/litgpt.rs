@@ -120,6 +120,9 @@ pub(super) fn convert_training(import: &mut Import, finetunes: bool) -> Result<(
         }
     }
     import.take_if("eval.initial_validation", "false");
+    if import.take_if("eval.initial_validation", "true") {
+        import.set("validation.on_start", true)?;
+    }
     import.take_if("eval.final_validation", "true");
     import.take_if("resume", "auto");
     import.skip("resume", "if out_dir holds a job, it resumes from its latest checkpoint");

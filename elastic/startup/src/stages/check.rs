@@ -1,5 +1,5 @@
 //! The rules between settings, with those that need the formats of other tools or the data's path.
-//! A stored configuration has passed these once, so only `settings` checks it again.
+//! A stored configuration has passed these, so only a restart that changes it runs them again.
 
 use std::path::Path;
 
@@ -11,8 +11,8 @@ use settings::{Config, ConfigError};
 
 use crate::model::{self, config_json};
 
-/// Fails with every rule that `config` breaks. A rule is skipped if another reports its inputs.
-pub(crate) fn rules(config: &Config) -> Result<(), ConfigError> {
+/// Fails with every rule that `config` breaks.
+pub fn rules(config: &Config) -> Result<(), ConfigError> {
     let rules = [param_groups, mixtures, hugging_face_export, lora, litgpt_export];
     let broken = rules.into_iter().filter_map(|rule| rule(config).err()).map(describe);
     ConfigError::of_conflicts(config.conflicts().into_iter().chain(broken).collect())

@@ -57,9 +57,19 @@ const ARGUMENTS: [(&str, &str); 25] = [
 
 /// Those of [`ARGUMENTS`] that the script fits to the job, unless they are set.
 const FITTED: [&str; 3] = ["training.seq_len", "optimizer.lr", "lr_scheduler.warmup_steps"];
+/// The value of `--eval_steps` with which the script fits them to the job.
+const FITTED_FREQ: i64 = -1;
 
 /// Like [`ARGUMENTS`], but passed only if the user set the key: the script has its own default.
-const ARGUMENTS_IF_SET: [(&str, &str); 5] = [
+const ARGUMENTS_IF_SET: [(&str, &str); 13] = [
+    ("dpo.enable", "dpo"),
+    ("dpo.beta", "beta"),
+    ("dpo.loss_type", "loss_type"),
+    ("dpo.label_smoothing", "label_smoothing"),
+    ("sft.images", "images"),
+    ("lr_scheduler.warmup_ratio", "warmup_ratio"),
+    ("validation.on_start", "eval_on_start"),
+    ("validation.patience", "patience"),
     ("training.steps", "max_steps"),
     ("validation.steps", "eval_batches"),
     ("lora.target_modules", "lora_targets"),
@@ -129,14 +139,16 @@ impl Resolved {
             Vec::from_iter(self.origins.keys().filter_map(|key| self.refusal(key, is_quantized)));
         ensure!(
             refused.is_empty(),
-            "the built-in engine lacks this model, and the Trainer script that trains it does \
-             not support:\n  {}",
+            "the built-in engine lacks {}, and the Trainer script that trains it does not \
+             support:\n  {}",
+            if self.config.needs_trl() { "DPO and images" } else { "this model" },
             refused.join("\n  ")
         );
         unused::note(self)?;
         // Only the checks of the LoRA and SFT keys are wanted, so a clone takes the defaults.
         features::complete(&mut self.clone())?;
         let file = self.print_set_keys();
+        let needs_trl = self.config.needs_trl();
         self.pin_inputs(folder)?;
         let arguments = self.script_arguments();
         self.config.job.script_args = shlex::try_join(arguments.iter().map(String::as_str))?;
@@ -158,11 +170,11 @@ impl Resolved {
         self.unset_engine_keys();
         // In an error of the script, the engine's list of models would bury the cause.
         let cause = match hugging_face::family(model) {
-            Ok(_) => reason,
-            Err(_) => {
+            Err(_) if !needs_trl => {
                 let kind = &hugging_face::imported(model)["model_type"];
                 format!("{}: model_type = {kind}", folder.join(CONFIG_FILE).display())
             }
+            _ => reason,
         };
         self.fallback = Some(Fallback { cause, file });
         Ok(())
@@ -261,6 +273,10 @@ impl Resolved {
         let training = &mut self.config.training;
         let reader = stored("reader").and_then(|reader| reader.parse().ok());
         training.dataset_reader = training.dataset_reader.or(reader).or(newest);
+        if let Some(freq) = stored("eval_steps").and_then(|it| it.parse().ok()).filter(|it| *it > 0)
+        {
+            self.derive("validation.freq", &Value::Integer(freq), "model.pretrained")?;
+        }
         for (key, name) in ARGUMENTS.into_iter().filter(|(key, _)| FITTED.contains(key)) {
             if let Some(value) = stored(name) {
                 self.derive(key, &Value::guess(&value), "model.pretrained")?;
@@ -279,7 +295,11 @@ impl Resolved {
         let keys = keys.chain(ARGUMENTS_IF_SET.iter().filter(|(key, _)| is_set(*key)));
         let keys = keys.filter(|(key, _)| self.get(key) != Value::Unset);
         let arguments = keys.map(|(key, name)| format!("--{name}={}", self.text_of(key)));
-        let eval_steps = if config.validation.enable { config.validation.freq } else { 0 };
+        let eval_steps = match config.validation.enable {
+            true if is_set("validation.freq") => config.validation.freq.cast_signed(),
+            true => FITTED_FREQ,
+            false => 0,
+        };
         let derived = [
             format!("--batch_size={}", self.examples_per_step()),
             format!("--eval_steps={eval_steps}"),

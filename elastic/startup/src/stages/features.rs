@@ -35,7 +35,8 @@ fn changed(config: &Config, prefix: &str) -> Vec<&'static Key> {
 
 /// A user who writes `[lora]` or `[sft]` without its switch would train something else.
 fn check_switches(resolved: &Resolved) -> Result<()> {
-    let are_on = [resolved.config.uses_lora(), resolved.config.sft.enable];
+    let are_on =
+        [resolved.config.uses_lora(), resolved.config.sft.enable, resolved.config.dpo.enable];
     for ((section, switch), _) in SWITCHES.into_iter().zip(are_on).filter(|(_, on)| !on) {
         let prefix = format!("{section}.");
         if let Some(key) = changed(&resolved.config, &prefix).first() {

@@ -21,8 +21,9 @@ use common::error::describe;
 use settings::{Config, ConfigError, Problem};
 
 pub use self::{
-    fallback::RESULT_FOLDER, features::fine_tuning_rate, hardware::Hardware,
-    pretrained::assets_folder, script::applies_to_scripts, unused::schedule_note,
+    check::rules as check_rules, fallback::RESULT_FOLDER, features::fine_tuning_rate,
+    hardware::Hardware, pretrained::assets_folder, script::applies_to_scripts,
+    unused::schedule_note,
 };
 use crate::Resolved;
 

@@ -45,10 +45,14 @@ impl Resolved {
 
 pub(crate) fn read(resolved: &mut Resolved) -> Result<()> {
     follow_paths(resolved)?;
+    if resolved.config.dpo.enable {
+        resolved.derive("sft.enable", &Value::Bool(true), "dpo.enable")?;
+    }
     if let Some(name) = resolved.config.model.pretrained.clone() {
         apply_model(resolved, &name).with_context(|| format!("model.pretrained = {name:?}"))?;
     } else {
         ensure!(resolved.config.model.revision.is_none(), "model.revision needs model.pretrained");
+        ensure!(!resolved.config.needs_trl(), "dpo.enable and sft.images need model.pretrained");
         from_initial_checkpoint(resolved)?;
         fetch_assets(resolved);
     }
@@ -240,6 +244,10 @@ fn apply_model(resolved: &mut Resolved, name: &str) -> Result<()> {
         Some(folder) => folder,
         None => hub::locate(name, pinned.as_deref().or(asked.as_deref()), Files::Assets)?,
     };
+    if resolved.config.needs_trl() {
+        let kind = if resolved.config.dpo.enable { "DPO" } else { "images" };
+        return without_engine(resolved, name, &folder, &format!("it has no {kind}"));
+    }
     let model = match hub::read(&folder) {
         Ok(model) => model,
         Err(error) => return without_engine(resolved, name, &folder, &describe(error)),
@@ -283,13 +291,20 @@ fn apply_model(resolved: &mut Resolved, name: &str) -> Result<()> {
 
 /// Hands a fine-tune to the package's script, or else fails with the `reason` that the engine gave.
 fn without_engine(resolved: &mut Resolved, name: &str, folder: &Path, reason: &str) -> Result<()> {
-    let files = assets::read(folder).unwrap_or_default();
+    let config = &resolved.config;
+    let is_adapter = peft::is_adapter(folder);
+    let files = match is_adapter && config.needs_trl() {
+        true => peft::merged_assets(folder)?,
+        false => assets::read(folder).unwrap_or_default(),
+    };
     let model = files.get(CONFIG_FILE).and_then(|file| hub::parse(file).ok());
-    let Some(model) = model.filter(|it| it["model_type"].is_string()) else { bail!("{reason}") };
-    if hub::peft::is_adapter(folder) {
+    let Some(model) = model.filter(|it| it["model_type"].is_string()) else {
+        ensure!(!config.needs_trl(), "it has no {CONFIG_FILE} with a model_type");
+        bail!("{reason}")
+    };
+    if is_adapter && !config.needs_trl() {
         bail!("{reason}. Merge this adapter with `elastic ckpt to-hf` first");
     }
-    let config = &resolved.config;
     if config.sft.enable && config.elastic.worker_bin.is_none() {
         return resolved.use_trainer_script(folder, &model, reason.into());
     }

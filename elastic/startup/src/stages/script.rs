@@ -39,7 +39,9 @@ const SHARDING: &str = "parallelism.sharding";
 pub fn applies_to_scripts(key: &Key) -> bool {
     let among = |names: &str| names.split(' ').any(|name| name == key.name);
     match key.section {
-        "job" | "validation" | "metrics" | "comm" => true,
+        "job" | "metrics" | "comm" => true,
+        // A script has its own rule for stopping.
+        "validation" => key.name != "patience",
         "elastic" => !among("compute_threads worker_bin"),
         "parallelism" => SHARDING_KEYS.contains(&key.full_name().as_str()),
         "training" => among(

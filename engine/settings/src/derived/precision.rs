@@ -15,10 +15,14 @@ impl Config {
         self.lora.r > 0
     }
 
+    /// Whether linear layers compute in float8.
+    #[must_use]
     pub fn uses_float8(&self) -> bool {
         self.model.converters.0.iter().any(|name| FLOAT8.contains(&name.as_str()))
     }
 
+    /// How they do.
+    #[must_use]
     pub fn float8_settings(&self) -> Float8 {
         let (keys, mut float8) = (&self.quantize, Float8::default());
         float8.recipe = keys.recipe_name.unwrap_or_default();

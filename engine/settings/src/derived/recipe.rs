@@ -42,7 +42,7 @@ impl Config {
         self.training.skip_batches.0.len() < self.training.max_rollbacks as usize
     }
 
-    /// Checks the keys of this module against each other.
+    /// Checks the recipe, as far as that needs neither the model nor the data.
     pub(crate) fn check_recipe(&self) -> Result<()> {
         let default = Self::default();
         let groups = self.optimizer.groups()?;

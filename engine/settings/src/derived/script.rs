@@ -6,7 +6,22 @@ use crate::{
     value::{Field, Value},
 };
 
+/// The value of `job.script` that names the package's script.
+pub const SCRIPT: &str = "elastic:finetune";
+
 impl Config {
+    /// Whether `validation.patience` is set, which the package's script has among its arguments.
+    #[must_use]
+    pub fn has_patience(&self) -> bool {
+        self.validation.patience.is_some() || self.trainer_argument("patience").is_some()
+    }
+
+    /// Whether the data is of a kind that only TRL trains on, whatever the model.
+    #[must_use]
+    pub fn needs_trl(&self) -> bool {
+        self.dpo.enable || self.sft.images
+    }
+
     /// The compute dtype, which the package's script has among its arguments.
     #[must_use]
     pub fn precision(&self) -> ComputePrecision {
@@ -19,12 +34,7 @@ impl Config {
     pub fn is_script(&self) -> bool {
         self.job.script.is_some()
     }
-}
 
-/// The value of `job.script` that names the package's script.
-pub const SCRIPT: &str = "elastic:finetune";
-
-impl Config {
     /// Whether the package's script trains this fine-tune.
     #[must_use]
     pub fn is_trainer_script(&self) -> bool {

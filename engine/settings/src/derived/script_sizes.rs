@@ -205,7 +205,7 @@ impl Config {
     pub fn script_sizes(&self) -> Result<ScriptSizes> {
         self.reported_sizes().ok_or_else(|| {
             let text = self.report.sizes.as_deref().unwrap_or_default();
-            anyhow!("job.script_sizes = {text:?} is not what elastic.fit reports: leave it unset")
+            anyhow!("the script has reported no sizes, but {text:?}")
         })
     }
 }

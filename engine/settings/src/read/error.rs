@@ -82,7 +82,7 @@ pub enum Problem {
         /// What to write.
         detail: String,
     },
-    /// Keys that do not fit together, or do not fit the files that they name.
+    /// Keys that do not fit together, or a file that is unreadable or does not fit its key.
     #[error("{0}")]
     Conflict(String),
 }

@@ -17,7 +17,8 @@ use crate::{
 };
 
 /// The sections that have no effect without one of their keys.
-pub const SWITCHES: [(&str, &str); 2] = [("lora", "lora.r"), ("sft", "sft.enable")];
+pub const SWITCHES: [(&str, &str); 3] =
+    [("lora", "lora.r"), ("sft", "sft.enable"), ("dpo", "dpo.enable")];
 
 /// One assignment.
 #[derive(Clone, Debug, PartialEq)]

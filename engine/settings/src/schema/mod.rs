@@ -221,6 +221,20 @@ schema! {
         /// For a model that the engine lacks, compute the loss in tiles. This changes the
         /// rounding, so only new jobs do by default.
         tiled_loss: Option<bool> = None, Anything, Node later;
+        /// Read the images of the chats, through the model's own processor. transformers and TRL
+        /// then train the job.
+        images: bool = false, Anything, Node later;
+    }
+    /// Direct preference optimization (DPO) on pairs of a chosen and a rejected answer, by TRL.
+    dpo: Dpo {
+        /// Read training.dataset_path as preference pairs. The settings of `[sft]` apply to them.
+        enable: bool = false, Anything, Node later;
+        /// How firmly the model is held to the one that it starts from.
+        beta: f64 = 0.1, Above(0.0, f64::MAX), Node later;
+        /// TRL's loss types, such as sigmoid, ipo or hinge. Several are added up.
+        loss_type: NameList = NameList(vec!["sigmoid".into()]), Anything, Node later;
+        /// The share of the pairs whose labels are taken to be wrong, for the loss types that use it.
+        label_smoothing: f64 = 0.0, Below(0.0, 0.5), Node later;
     }
     /// Low-rank adapters (LoRA) over frozen weights.
     lora: Lora {
@@ -292,6 +306,8 @@ schema! {
     lr_scheduler: LrScheduler {
         /// Number of linear warmup steps. If unset, a new job takes a tenth of its steps, up to 200.
         warmup_steps: u64 = 200, Integers(0, MAX), Identity;
+        /// Fraction of a new job's schedule spent warming up. It replaces warmup_steps.
+        warmup_ratio: Option<f64> = None, Reals(0.0, 1.0), Node later;
         /// Length of the schedule; training.steps if unset. If set, training.steps can be raised
         /// only up to it.
         total_steps: Option<u64> = None, Integers(1, MAX), Identity;
@@ -507,12 +523,16 @@ schema! {
     validation: Validation {
         /// Validate during training.
         enable: bool = false, Anything, Job;
-        /// Steps between validations; the last step always validates. If unset, a new job raises it
-        /// to save time.
+        /// Steps between validations; the last step always validates. If unset, a new job fits it
+        /// to its length.
         freq: u64 = 10, Integers(1, MAX), Job;
         /// Micro-batches per validation (whole batches in `fit`); -1 reads the whole set. If unset,
         /// the engine reads up to 50.
         steps: i64 = -1, AutoOr(1, MAX), Job;
+        /// Also validate before the first step. If unset, a new fine-tune does.
+        on_start: bool = false, Anything, Job later;
+        /// Finish the job after this many validations in a row without a lower loss. Off if unset.
+        patience: Option<u32> = None, Integers(1, 1 << 20), Job later;
     }
     /// Logging, experiment trackers and Prometheus.
     metrics: Metrics {

@@ -109,7 +109,9 @@ impl Record<'_> {
 
     pub(super) fn pair_error(&self, chosen: usize) -> String {
         let advice = self.pair_advice(chosen);
-        format!("it is a preference pair: to train on its better side, {advice}")
+        format!(
+            "it is a preference pair: for DPO, set dpo.enable; to train on its better side, {advice}"
+        )
     }
 
     /// Advice on how to train on the prompt and the chosen answer of a preference pair.

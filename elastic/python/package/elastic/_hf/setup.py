@@ -24,7 +24,7 @@ from _elastic import launch, native
 from .._base.patching import patched
 from .._data.sampled import STOCK_ORDER, Sampled, is_indexed, sampler_of
 from .._data.streams import Stream
-from .._examples import Examples, evenly_spaced
+from .._examples import Examples, evenly_spaced, examples_of
 from .._job import Job, overridden
 from .._model import frozen
 from .._model.dry_run import activation_bytes
@@ -125,7 +125,7 @@ class Setup:
             self.script.data_fingerprint += f", rollout_batches={options.rollout_batches}"
             self.script.estimates["rollout_batches"] = options.rollout_batches
             self.script.estimates["rollout_steps"] = self.data.period // self.micro_batches
-        examples = trainer.train_dataset
+        examples = examples_of(trainer)
         if self.script.described:
             self.describe_data(self.script.described)
         if run and run.is_finetune:
@@ -133,24 +133,26 @@ class Setup:
             self.keys.pop(frozen.KEY, None)
             # As in the engine, all tokens belong to the job's identity, and its folder does not.
             del self.script.facts["output_dir"]
-            tokens = f"tokens {examples._file.fingerprint():x}"
+            tokens = examples._fingerprint()
             self.script.data_fingerprint = f"{tokens} in {self.script.data_fingerprint}"
         if run and run.is_dry_run and uses_fla(trainer.model):
             self.script.estimates["uses_fla"] = True
         if run and not run.has_weights and isinstance(examples, Examples):
-            activations = activation_bytes(trainer.model, args, examples._file.longest())
+            activations = activation_bytes(trainer.model, args, examples._longest())
+            if reference := getattr(trainer, "ref_model", None):
+                # Every rank holds all of it.
+                activations += sum(weight.nbytes for weight in reference.parameters())
             self.script.estimates["activations"] = activations
             try:
                 self.script.estimates["work"] = describe_work(trainer, examples)
             except Exception as error:  # Any configuration may lack a size, and still train.
                 warn(f"the model's step time cannot be estimated: {error!r}")
-            # For `--print-examples`.
-            self.keys["training.dataset_path"] = examples._folder
+            self.keys["training.dataset_path"] = examples._shown()
 
     def describe_data(self, described: dict[str, Any]) -> None:
         trainer, run = self.trainer, launch.current
-        if has_examples := isinstance(trainer.train_dataset, Examples):
-            described |= trainer.train_dataset._description()
+        if has_examples := isinstance(examples := examples_of(trainer), Examples):
+            described |= examples._description()
         if run and run.is_finetune:
             described["tokenizer"] = {}
         else:
@@ -158,7 +160,7 @@ class Setup:
             described |= describe_tokenizer(trainer.model, described, tokenizer, has_examples)
 
     def check_untrained_tokens(self) -> None:
-        run, examples = launch.current, self.trainer.train_dataset
+        run, examples = launch.current, examples_of(self.trainer)
         is_resumed = self.stored and self.stored.has_trained
         if isinstance(examples, Examples) and not is_resumed and (not run or run.has_weights):
             examples._check_tokens(self.trainer.model)
@@ -345,6 +347,8 @@ class Setup:
             yield "metrics.log_freq", self.data.period // self.micro_batches
         if self.interval("eval"):
             yield from [("validation.enable", True), ("validation.freq", self.interval("eval"))]
+            if self.args.eval_on_start:
+                yield "validation.on_start", True
         if self.origin.step:
             # `save_total_limit` may delete the origin.
             yield "checkpoint.enable_first_step_checkpoint", True
@@ -412,7 +416,7 @@ class Setup:
 
     def note_short_examples(self) -> None:
         """A device is mostly idle in a micro-batch of few tokens. Only a new job can change it."""
-        run, examples = launch.current, self.trainer.train_dataset
+        run, examples = launch.current, examples_of(self.trainer)
         if not (run and run.is_finetune) or self.stored or self.micro_batches < 2:
             return
         sample = evenly_spaced(range(len(examples)), min(len(examples), 100))

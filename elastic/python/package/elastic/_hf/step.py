@@ -35,7 +35,7 @@ from . import allowed
 from .trl_logs import add_trl_metrics, trl_metrics
 
 # Attributes of a trainer that are large, and that no loss changes.
-CONSTANT = ("train_dataset", "eval_dataset", "ref_model")
+CONSTANT = ("train_dataset", "eval_dataset", "ref_model", "_examples")
 
 
 class OwnBackward(TorchFunctionMode):

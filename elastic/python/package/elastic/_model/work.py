@@ -10,9 +10,6 @@ from typing import Any
 
 import numpy as np
 
-# The examples whose lengths are read.
-SAMPLE = 1024
-
 # These are fitted to traces of the generated script on a GPU double, for Llama 3 8B and Gemma 3
 # 4B at 1,024 and 8,192 tokens. Bytes are scaled to the full bandwidth of a GPU's memory.
 # Times that a pass moves each input and output of a matrix, and of a matrix of an adapter.
@@ -52,6 +49,9 @@ def describe_work(trainer: Any, examples: Any) -> dict[str, object]:
     recomputes = model.is_activation_checkpointing if is_new else model.is_gradient_checkpointing
     # A forward pass, the gradient of its inputs, and perhaps the forward pass again.
     passes = 2 + bool(recomputes or args.gradient_checkpointing)
+    recomputes = passes > 2
+    # DPO's reference model takes a forward pass too.
+    passes += hasattr(trainer, "ref_model")
     element = 2 if args.bf16 else 4
 
     top_k = getattr(config, "num_experts_per_tok", None) or getattr(config, "top_k_experts", 1)
@@ -87,7 +87,7 @@ def describe_work(trainer: Any, examples: Any) -> dict[str, object]:
         "bytes": float(moved),
         "host_seconds": launches * LAUNCH_SECONDS,
         "is_float32": not args.bf16,
-        "recomputes": passes > 2,
+        "recomputes": recomputes,
         "lengths": [useful, float(lengths.mean())],
         "examples": len(examples),
         "held_out": count_examples(trainer.eval_dataset),
@@ -96,7 +96,7 @@ def describe_work(trainer: Any, examples: Any) -> dict[str, object]:
 
 def sample_lengths(examples: Any, batch: int) -> tuple[Any, float, float]:
     """The padded lengths of some micro-batches, and an example's mean tokens and labels."""
-    chosen = np.random.default_rng(0).permutation(len(examples))[:SAMPLE]
+    chosen = np.random.default_rng(0).permutation(len(examples))[: examples._sample]
     labels = [np.array(examples[int(index)]["labels"]) for index in chosen]
     lengths = np.resize([len(it) for it in labels], (math.ceil(len(labels) / batch), batch))
     labelled = np.mean([(it >= 0).sum() for it in labels])

@@ -6,6 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
+use prepare::examples::Linked;
 use settings::{Config, Keys};
 use startup::Resolved;
 
@@ -107,7 +108,28 @@ impl Job {
             self.packages.extend(self.config.uses_lora().then_some("peft"));
             let is_quantized = planned.trainer_argument("quantize").is_some_and(|it| it != "none");
             self.packages.extend(is_quantized.then_some("bitsandbytes"));
+            let is_on = |name| planned.trainer_argument(name).is_some_and(|it| it == "true");
+            self.packages.extend((is_on("dpo") || is_on("images")).then_some("trl"));
+            self.packages.extend(["pillow", "torchvision"].iter().filter(|_| is_on("images")));
         }
+    }
+
+    /// Has the nodes get the image files that the records of the `planned` job name.
+    pub(super) fn add_images(&mut self, planned: &Config) -> Result<()> {
+        let Some(linked) = Linked::read(planned.training.dataset_path.as_ref()) else {
+            return Ok(());
+        };
+        if let Some(path) = linked.absolute {
+            bail!(
+                "a record names the image {} by its absolute path, which the nodes lack: give paths \
+                 relative to the record's file",
+                path.display()
+            );
+        }
+        linked
+            .paths
+            .iter()
+            .try_for_each(|path| self.relocate("the images", &path.to_string_lossy()).map(drop))
     }
 
     /// Replaces a key in the nodes' arguments.

@@ -211,6 +211,7 @@ pub(super) fn run(folder: &Path, args: &SpotArgs) -> Result<Exit, ExitError> {
     let mut warnings = Vec::from_iter(args.hardware().0.check()?);
     let (planned, sizes) = estimate(args, &job)?;
     job.follow_plan(&planned.config, args.machine());
+    job.add_images(&planned.config).map_err(ExitError::usage)?;
     warnings.extend(planned.data.warnings.clone());
     warnings.extend(job.choose_kernels(&planned, args));
     let needs = checks::needs(&job).unwrap_or_default();

@@ -49,6 +49,10 @@ pub(crate) fn farewell(ended: &Ended, kind: FailureKind, config: &Config) {
         text += &format!("{}\n", timeline::wall_time(&state.incidents.accounting(), validating));
     }
     if let (Outcome::Finished, Phase::Finished(report)) = (&ended.outcome, &state.phase) {
+        if report.step < state.spec.total_steps && config.has_patience() {
+            text += "finished early, because the validation loss no longer fell\n";
+        }
+        text.extend(report.validation_loss.and_then(|loss| gain(state, report.step, loss)));
         text.extend(better_step(state, report.step, config));
     }
     if let Some(folder) = &newest {
@@ -62,10 +66,24 @@ pub(crate) fn farewell(ended: &Ended, kind: FailureKind, config: &Config) {
     }
 }
 
+/// Compares the validation `loss` of the `last` step with that before training.
+fn gain(state: &JobState, last: Step, loss: f64) -> Option<String> {
+    let validations = Overview::of(state).validations;
+    let before = validations.before_training()?;
+    let best =
+        validations.best().filter(|best| best.step == last).map_or("", |_| ", the best step");
+    Some(format!(
+        "validation loss {before:.5} before training, {loss:.5} after step {last}{best}\n"
+    ))
+}
+
 /// Names the step with the lowest validation loss, and its checkpoint, unless that is the `last`.
 fn better_step(state: &JobState, last: Step, config: &Config) -> Option<String> {
     let validations = Overview::of(state).validations;
     let Score { step, loss } = validations.best().filter(|best| best.step != last)?;
+    if step == Step(0) {
+        return Some("no step had a lower validation loss than the model before training\n".into());
+    }
     let folder = |step| config.checkpoint_folder().join(format!("step-{step}"));
     let checkpoint = match validations.best_saved(state).filter(|saved| saved.step != last) {
         Some(saved) if saved.step == step => {

@@ -36,6 +36,9 @@ pub(crate) const KEYS: [&str; 8] = [
 const STEPS_PER_WARMUP_STEP: u64 = 10;
 /// The most micro-batches of a validation.
 const VALIDATION_CAP: u64 = 50;
+/// The steps between the validations of a long fine-tune, and the fewest that a short one has.
+const FINE_TUNE_FREQ: u64 = 100;
+const FINE_TUNE_VALIDATIONS: u64 = 5;
 /// Training takes at least this many times as long as validation.
 const TRAINING_PER_VALIDATION: f64 = 10.0;
 /// The weight of the auxiliary loss in the Switch Transformer (arXiv 2101.03961).
@@ -171,13 +174,20 @@ fn is_fine_tune(config: &Config) -> bool {
 }
 
 fn fit_warmup(Resolved { config, origins, .. }: &mut Resolved, earlier: Option<&Config>) {
-    if origins.contains_key(WARMUP) {
+    let ratio = config.lr_scheduler.warmup_ratio;
+    if origins.contains_key(WARMUP) && ratio.is_none() {
         return;
     }
     let steps = config.schedule_steps().saturating_sub(config.lr_scheduler.start_step);
-    config.lr_scheduler.warmup_steps = match earlier {
-        Some(job) => job.lr_scheduler.warmup_steps,
-        None => Config::default().lr_scheduler.warmup_steps.min(steps / STEPS_PER_WARMUP_STEP),
+    // A job that gets more steps has had its warmup.
+    let earlier = earlier.filter(|job| ratio.is_none() || ratio == job.lr_scheduler.warmup_ratio);
+    config.lr_scheduler.warmup_steps = match (earlier, ratio) {
+        (Some(job), _) => job.lr_scheduler.warmup_steps,
+        // Rounded up, as in transformers.
+        (None, Some(ratio)) => (ratio * steps as f64).ceil() as u64,
+        (None, None) => {
+            Config::default().lr_scheduler.warmup_steps.min(steps / STEPS_PER_WARMUP_STEP)
+        }
     };
 }
 
@@ -212,6 +222,10 @@ fn fit_validation(Resolved { config, origins, .. }: &mut Resolved, earlier: Opti
     }
     let [has_steps, has_freq] =
         ["validation.steps", "validation.freq"].map(|key| origins.contains_key(key));
+    if !origins.contains_key("validation.on_start") {
+        config.validation.on_start =
+            earlier.map_or(config.sft.enable, |job| job.validation.on_start);
+    }
     if let Some(job) = earlier {
         let keys = &mut config.validation;
         keys.steps = if has_steps { keys.steps } else { job.validation.steps };
@@ -229,9 +243,11 @@ fn fit_validation(Resolved { config, origins, .. }: &mut Resolved, earlier: Opti
         // An unset batch depends on the nodes. It has at least one micro-batch.
         let batch = f64::from(config.micro_batches().unwrap_or(1));
         let fewest = (TRAINING_PER_VALIDATION * work / batch).ceil() as u64;
-        if fewest > config.validation.freq {
-            config.validation.freq = aligned(fewest, config.checkpoint.interval);
-        }
+        let usual = if config.sft.enable { FINE_TUNE_FREQ } else { config.validation.freq };
+        let freq = if fewest > usual { aligned(fewest, config.checkpoint.interval) } else { usual };
+        // A curve needs some points, whatever they cost.
+        let most = (config.training.steps / FINE_TUNE_VALIDATIONS).max(1);
+        config.validation.freq = if config.sft.enable { freq.min(most) } else { freq };
     }
 }
 

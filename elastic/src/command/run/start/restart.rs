@@ -205,8 +205,8 @@ impl Restart {
         let allocated = self.batch.as_ref().map(|(count, _)| *count);
         proposal.micro_batches =
             proposal.micro_batches.or_else(|| kept_micro_batches(mine)).or(allocated);
-        // Parsing validates the result, in which keys of this node and of the job may conflict.
-        serde_json::from_str::<Config>(&proposal.config)?;
+        // Keys of this node and of the job may conflict.
+        startup::check_rules(&serde_json::from_str::<Config>(&proposal.config)?)?;
         Ok(Revision { proposal, changes: changes.chain(data_change).collect() })
     }
 
