@@ -15,7 +15,7 @@ pub(crate) use chaos::{ChaosArgs, DashboardArgs, ReportArgs};
 pub(crate) use finetune::FinetuneArgs;
 use prepare::PrepareArgs;
 use settings::ConfigError;
-use startup::{Context, Resolved, reference};
+use startup::{Context, Resolved, machine, reference};
 
 /// Arguments of `elastic plan`.
 #[derive(Clone, Debug, Args)]
@@ -449,7 +449,7 @@ fn run_help() -> String {
 
 fn workers(text: &str) -> Result<u32, String> {
     match text {
-        "gpu" | "auto" => Ok(startup::machine::gpu_count().max(1) as u32),
+        "gpu" | "auto" => Ok(machine::gpu_count().max(1) as u32),
         _ => text.parse().map_err(|_| format!("{text:?} is neither a number nor `gpu`")),
     }
 }

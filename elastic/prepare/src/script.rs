@@ -11,7 +11,7 @@ use hub::tokenizer::Tokenizer;
 use serde::Serialize;
 use serde_json::json;
 use settings::{Config, schema::PromptStyle};
-use startup::dataset::cache_folder;
+use startup::{dataset::cache_folder, import};
 
 use super::{
     Error, Reader, cache,
@@ -148,7 +148,7 @@ fn prepare(args: &ScriptArgs) -> Result<Prepared, Error> {
 
 /// The local path of `data`. A dataset on the Hugging Face Hub is downloaded first.
 pub(crate) fn local_path(data: &str, config: &Config) -> Result<PathBuf, Error> {
-    let path = startup::import::data_path(data);
+    let path = import::data_path(data);
     let path = Path::new(&path);
     if !hub::datasets::is_path(path) {
         return Ok(path.to_owned());

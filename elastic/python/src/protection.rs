@@ -20,6 +20,7 @@ use shards::{
     policy::{Context, Protection, Rank, Status},
     transfer::all_gather,
 };
+use startup::machine;
 use transport::collective::Communicator;
 
 use crate::{
@@ -99,11 +100,11 @@ impl<S: Strategy> ScriptTrainer<S> {
     /// Exchanges the ranks' nodes and memory, places the peer copies, and connects the strategy.
     pub(crate) fn meet(&mut self, comm: &mut dyn Communicator, deadline: Instant) -> Result<()> {
         let bytes_after_nccl =
-            self.free_gpu_memory.map(|free| startup::machine::beside_nccl(&self.config, free));
+            self.free_gpu_memory.map(|free| machine::beside_nccl(&self.config, free));
         let name = NodeId::new(self.node.clone()).map_err(fatal)?;
-        let own = startup::machine::worker_node(&self.config, name, bytes_after_nccl);
+        let own = machine::worker_node(&self.config, name, bytes_after_nccl);
         let ranks = all_gather(comm, &own, deadline).map_err(failed)?;
-        let plan = startup::machine::rank_plan(
+        let plan = machine::rank_plan(
             &self.config,
             (self.mesh, self.shares.total()),
             (&ranks, None),

@@ -5,6 +5,7 @@ use job::report::Usage;
 use job_types::{codec, shares::Shares, tree};
 use sha2::{Digest, Sha256};
 use shards::policy::Context;
+use startup::machine;
 use trajectory::vote::Verdict;
 
 use crate::{
@@ -109,7 +110,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         }
         self.note_stop();
         let (memory, memory_total) =
-            gpu_memory.unwrap_or_else(|| (startup::machine::most_used(), self.host_memory));
+            gpu_memory.unwrap_or_else(|| (machine::most_used(), self.host_memory));
         self.spare_memory = memory_total.saturating_sub(memory);
         Ok(Applied {
             step,

@@ -35,6 +35,7 @@ use shards::{
     final_digests::PartialHash,
     policy::{Context, Diverged, Protection},
 };
+use startup::machine;
 use trajectory::{
     LossChain,
     ledger::Ledger,
@@ -165,7 +166,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             checked: Checked::default(),
             final_checksums: None,
             partial_hash: PartialHash::default(),
-            peers: startup::machine::peer_policy(&config),
+            peers: machine::peer_policy(&config),
             spare_memory: 0,
             parallel: Parallel::default(),
             warned_of_nondeterminism: false,
@@ -191,7 +192,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             ledger: None,
             staging: None,
             next_comm: Arc::default(),
-            host_memory: startup::machine::memory().unwrap_or(0),
+            host_memory: machine::memory().unwrap_or(0),
             mesh: Mesh::SOLO,
         })
     }
@@ -375,7 +376,7 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         if self.sizes.gpu.is_some() && self.free_gpu_memory.is_none() {
             return None;
         }
-        startup::machine::profile(
+        machine::profile(
             &self.config,
             job_types::NodeId::new(self.node.clone()).ok()?,
             self.free_gpu_memory,

@@ -18,6 +18,7 @@ use anyhow::{Context, Result};
 use dcp::{Checkpoint, Dtype};
 use hub::published::Layout;
 use serde::Deserialize;
+use startup::earlier;
 
 pub use model::merge;
 
@@ -104,9 +105,8 @@ impl Description {
             let text = checkpoint.object(&key)?;
             return Self::parse(text.as_str().unwrap_or_default()).map(Some);
         }
-        let job = hub::saved::whole(path)
-            .ok()
-            .and_then(|path| startup::earlier::recorded_job(path.parent()?));
+        let job =
+            hub::saved::whole(path).ok().and_then(|path| earlier::recorded_job(path.parent()?));
         // Results and averages lie beside the checkpoints, and have no training state.
         let has_state = checkpoint.objects().any(|name| name.starts_with("train_state."));
         let job = job.filter(|job| has_state && job.is_trainer_script());

@@ -2,7 +2,7 @@
 
 use clap::error::ErrorKind;
 use settings::{Key, schema::KEYS, split_arguments};
-use startup::{Resolved, applies_to_scripts};
+use startup::{Resolved, applies_to_scripts, import};
 
 use super::{command_line, join_line};
 use crate::cli::torchrun::translate;
@@ -72,7 +72,7 @@ fn equivalent(flag: &str, usable: fn(&Key) -> bool) -> Option<String> {
         }
         "--num-nodes" | "--num-machines" => "use --nodes MIN:MAX",
         "--main-process-ip" | "--main-process-port" => "use --join HOST:PORT",
-        "--module" => startup::import::RECIPE_ADVICE,
+        "--module" => import::RECIPE_ADVICE,
         "-m" => {
             "in place of `-m torchtitan.train`, give only its arguments, such as \
                  --job.config_file FILE. For `-m litgpt`, use `elastic pretrain` or `elastic \

@@ -6,8 +6,11 @@ use anyhow::Result;
 use clap::Arg;
 use common::{console, exit::Exit, print::quoted};
 use settings::{Keys, value::Value};
-use startup::import::{
-    finetune_keys, flag_advice, flags_by_key, follow_stored_job, litgpt_names, pretrain_keys,
+use startup::{
+    import::{
+        finetune_keys, flag_advice, flags_by_key, follow_stored_job, litgpt_names, pretrain_keys,
+    },
+    machine,
 };
 
 use super::{ExitError, command_line, join_line, line::Command, parse::parse, print};
@@ -173,7 +176,7 @@ fn run_as(
         return run.execute();
     }
     let has_devices = flags.iter().any(|(flag, _)| flag == "devices");
-    if !finetunes && run.prints_job() && !has_devices && !startup::machine::has_gpu() {
+    if !finetunes && run.prints_job() && !has_devices && !machine::has_gpu() {
         console::err(
             "elastic: note: by default, this job file is for this machine, which has no GPU. For \
              GPUs, pass their number as --devices",

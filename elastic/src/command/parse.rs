@@ -10,7 +10,7 @@ use clap::{
 };
 use common::{error::describe, exit::Exit};
 use settings::{Keys, split_arguments, value::Value};
-use startup::{fold_arguments, home::expand_home};
+use startup::{fold_arguments, home::expand_home, import};
 
 use super::{
     advice, fail, finetune, help, init,
@@ -63,7 +63,7 @@ pub(super) fn parse(
     if name == "init"
         && let Some(Value::Text(file)) = Keys(&keys).get("job.config_file")
     {
-        let advice = startup::import::torchtitan_advice(&file);
+        let advice = import::torchtitan_advice(&file);
         return Err(refuse(format!(
             "a fleet needs a job file of elastic: {advice}, and pass --job job.toml"
         )));

@@ -6,7 +6,7 @@
 use anyhow::{Context, Result, bail};
 use layouts::mesh::Mesh;
 use settings::Config;
-use startup::{Resolved, Start};
+use startup::{Resolved, Start, model};
 
 use super::{
     checkpoint::rehearse_export,
@@ -29,7 +29,7 @@ pub(super) fn check(resolved: &Resolved) -> Result<()> {
         return Ok(());
     }
     check_min_nodes(config)?;
-    if let Some(float8) = startup::model::extensions(config)?.float8 {
+    if let Some(float8) = model::extensions(config)?.float8 {
         let degree = config.parallelism.tensor_parallel_degree as usize;
         layouts::model::check_float8_shards(&float8, &config.outline()?, degree)
             .map_err(anyhow::Error::msg)?;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use engine::{Device, catch_out_of_memory};
 use job::gpu_reports::{KernelCheck, Verdict};
 use settings::{Config, schema};
-use startup::machine;
+use startup::{machine, machine::driver};
 use transport::collective::{Gpu, Libraries, NCCL_ENVIRONMENT, nccl_defaults};
 
 /// With fixed segments, long sequences fragment libtorch's cache until a job that fits fails.
@@ -62,7 +62,7 @@ fn usable_gpus() -> Result<usize, String> {
     match engine::gpus() {
         0 => Err(format!(
             "the NVIDIA driver sees a GPU, but libtorch does not; {}",
-            startup::machine::driver::version_advice()
+            driver::version_advice()
         )),
         gpus => Ok(gpus),
     }

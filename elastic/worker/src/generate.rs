@@ -18,7 +18,7 @@ use settings::{
     Config,
     schema::{MaskType, PromptStyle},
 };
-use startup::{Context, Resolved, model::weights::with_imported};
+use startup::{Context, Resolved, earlier, model::weights::with_imported};
 
 use crate::engine_config::{engine_config, shape};
 
@@ -88,7 +88,7 @@ fn generate(arguments: &Arguments) -> Result<String> {
     let (Saved::Model(named) | Saved::Checkpoint(named)) = saved;
     let checkpoint = named.canonicalize().unwrap_or_else(|_| named.clone());
     let job = checkpoint.parent().unwrap_or(&checkpoint);
-    let recorded = startup::earlier::recorded_job(job).filter(|_| arguments.config.is_none());
+    let recorded = earlier::recorded_job(job).filter(|_| arguments.config.is_none());
     let mut is_described = is_export;
     let mut config = match recorded {
         _ if is_export => of_export(&checkpoint, recorded)?,

@@ -15,6 +15,7 @@ mod tests;
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use job_types::{Era, NodeId};
+use settings::timeouts::Timeouts;
 
 use crate::{
     deadlines::Deadline,
@@ -26,7 +27,6 @@ use folder::{FolderWatch, Sight};
 use heartbeat::{HeartbeatWriter, StorageHeartbeat};
 use outage::Outage;
 use prober::Prober;
-use settings::timeouts::Timeouts;
 
 /// A snapshot of the agent that runs the state machine, passed in with each input.
 pub struct Host<'a> {

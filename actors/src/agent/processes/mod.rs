@@ -15,6 +15,7 @@ use job::{
 };
 use job_types::WorkerId;
 use ractor::ActorId;
+use settings::Config;
 
 use crate::agent::{
     core::{
@@ -24,7 +25,6 @@ use crate::agent::{
     options::Options,
 };
 use health::Problem;
-use settings::Config;
 use spawner::Program;
 use supervisor::{Report, Supervisor};
 use worker_process::{Arguments, Handle, WorkerProcess};

@@ -25,12 +25,12 @@ use job::{
 };
 use job_types::NodeId;
 use serde::{Deserialize, Serialize};
+use settings::{Config, schema::ProbeLinks};
 use transport::collective::{Communicator, Error, Topology, is_remote_error, nccl_start_advice};
 
 use super::{Start, Trainer, driver::Driver};
 use pace::{ProbeRequest, RateTimer, SlowdownDetector};
 use probe::{Nodes, Prober, gather, shortened};
-use settings::{Config, schema::ProbeLinks};
 use survey::{Pair, Survey, rounds_for, tournament};
 pub(super) use uploads::Upload;
 use uploads::Uploads;

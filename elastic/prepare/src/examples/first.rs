@@ -7,6 +7,7 @@ use common::error::describe;
 use hub::tokenizer::Tokenizer;
 use minijinja::Value;
 use settings::{Config, schema::PromptStyle};
+use startup::dataset;
 
 use super::{
     columns::Columns,
@@ -71,7 +72,7 @@ fn example(fields: &Object) -> anyhow::Result<Example> {
 }
 
 fn first(path: &Path) -> Result<Object, Error> {
-    let cache = startup::dataset::cache_folder(&Config::default());
+    let cache = dataset::cache_folder(&Config::default());
     let listing = cache::list(path, &cache, Reader::Current)?;
     let columns = Columns::parse(&[])?;
     let fields = columns.with_chats();

@@ -8,6 +8,7 @@ import hashlib
 import importlib
 import json
 import os
+import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -49,6 +50,14 @@ class Chats(Examples):
         if self.has_pairs:
             return library.DPOTrainer, library.DPOConfig
         return library.Trainer, library.TrainingArguments
+
+    def loss_types(self, names: str) -> list[str]:
+        """Splits `names` at commas, and checks them, which TRL does only in its first step."""
+        described = self.classes()[1].__dataclass_fields__["loss_type"].metadata["help"]
+        known = dict.fromkeys(re.findall(r"'(\w+)'", described))
+        if unknown := [name for name in names.split(",") if name not in known]:
+            raise ValueError(f"TRL has no loss type {unknown[0]!r}, but {', '.join(known)}")
+        return names.split(",")
 
     def collator(self) -> Any:
         """TRL's collator for chats with images. `DPOTrainer` makes its own."""

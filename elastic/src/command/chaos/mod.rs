@@ -17,6 +17,7 @@ use std::{
 use anyhow::{Context, Result};
 use chaos::{Check, Error, Experiment, Outcome, Scenario, Verdict, scenario::Kind};
 use common::exit::Exit;
+use startup::machine;
 
 use super::{counted, page, print_line};
 use crate::{
@@ -51,7 +52,7 @@ pub(super) fn run(args: &ChaosArgs) -> Result<Exit, ExitError> {
         return simulate::run(args, &resolved);
     }
     resolved.notes.extend(super::worker::check_engine(&resolved.config)?);
-    startup::machine::choose_device(&mut resolved.config).map_err(ExitError::usage)?;
+    machine::choose_device(&mut resolved.config).map_err(ExitError::usage)?;
     resolved.notes.iter().for_each(|note| eprintln!("elastic: note: {note}"));
     let scenario = schedule::choose(args, &resolved.config)?;
     let bucket = schedule::bucket(args, &resolved.config, &scenario)?;

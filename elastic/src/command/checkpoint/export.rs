@@ -15,6 +15,7 @@ use dcp::{
 };
 use hub::{CONFIG_FILE, folders::move_aside};
 use settings::{Config, value::Field};
+use startup::earlier;
 
 use super::{
     Error, FILE_BYTES, Lines, Selected,
@@ -96,7 +97,7 @@ fn export(mine: &Config) -> Result<Option<PathBuf>> {
     // A node that joined may have left the job's keys out.
     let config = match asks {
         true => Some(mine.clone()),
-        false => startup::earlier::recorded_job(&folder)
+        false => earlier::recorded_job(&folder)
             .filter(|job| Format::of(job).is_some())
             .map(|job| mine.adopt(&job)),
     };

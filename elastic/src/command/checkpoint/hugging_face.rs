@@ -21,6 +21,7 @@ use hub::{
 };
 use layouts::model::{Family, Moe, Shape, hugging_face::Pretrained};
 use settings::{Config, schema::ExportDtype, value::Field};
+use startup::{earlier, model::config_json};
 
 use super::{
     Error, Selected,
@@ -51,7 +52,7 @@ impl Model {
         let path = chosen(path)?;
         let source = opened(&path)?;
         let absolute = absolute_path(&path).unwrap_or_else(|_| path.clone());
-        let mut job = absolute.parent().and_then(startup::earlier::recorded_job);
+        let mut job = absolute.parent().and_then(earlier::recorded_job);
         let weights = super::lora::merged(source, &absolute, job.as_mut())?;
         let mut files = assets::of_checkpoint(&absolute).map_err(about(&path))?;
         let recorded = job.as_ref().and_then(|job| job.model.hf_assets_path.as_deref());
@@ -100,7 +101,7 @@ impl Model {
     ) -> Result<Option<Shape>, Error> {
         let described = self.job.as_ref().and_then(|job| Some((job, job.description().ok()?)));
         let Some((job, model)) = described else { return Ok(None) };
-        startup::model::config_json::check_exportable(&model).map_err(about(&self.path))?;
+        config_json::check_exportable(&model).map_err(about(&self.path))?;
         update_files(job, &model, dtype, files);
         add_prompt_format(job, files);
         Ok(Some(model.shape))
@@ -123,7 +124,7 @@ impl Model {
             (&self.job, export_dtype, files.get_mut(CONFIG_FILE))
         {
             let mut config = hub::parse(file).map_err(about(&self.path))?;
-            startup::model::config_json::set_dtype(&mut config, &dtype.text());
+            config_json::set_dtype(&mut config, &dtype.text());
             *file = hub::pretty(&config);
         }
         let names = names(&shape, given)?;
@@ -238,7 +239,7 @@ pub(super) fn to_litgpt(args: &ToLitgptArgs, progress: Progress<'_>) -> Result<R
         let yaml = config.and_then(|config| {
             let context = config["max_position_embeddings"].as_u64().unwrap_or(4096) as usize;
             let model = layouts::model::hugging_face::read(&config).map_err(anyhow::Error::msg)?;
-            startup::model::config_json::litgpt_config(&model, context)
+            config_json::litgpt_config(&model, context)
         });
         files.insert(litgpt::CONFIG_FILE.into(), yaml.map_err(about(&model.path))?.into_bytes());
         if let Some(Err(note)) = model.job.as_ref().map(|job| add_litgpt_style(job, &mut files)) {
@@ -328,12 +329,7 @@ fn update_files(job: &Config, model: &Pretrained, dtype: Option<ExportDtype>, fi
     let config = files
         .get(CONFIG_FILE)
         .and_then(|source| {
-            startup::model::config_json::updated_config(
-                source,
-                model,
-                (context, stated.is_some()),
-                &dtype,
-            )
+            config_json::updated_config(source, model, (context, stated.is_some()), &dtype)
         })
         .unwrap_or_else(|| hub::new_config(model, context, &dtype, tokenizer.as_ref()));
     files.insert(CONFIG_FILE.into(), config);

@@ -13,7 +13,7 @@ use dcp::{
 use hub::{CONFIG_FILE, assets, is_commit, merged::Changes};
 use serde_json::{Value, json};
 use settings::{Config, schema::ExportDtype};
-use startup::model::BASE_FOLDER;
+use startup::{earlier, model::BASE_FOLDER};
 
 pub(super) use self::names::with_peft_names;
 use super::{
@@ -92,8 +92,7 @@ pub(super) fn to_peft(
             false => "it has no LoRA adapters: export it with `elastic ckpt to-hf`",
         })));
     }
-    let job =
-        path.parent().and_then(startup::earlier::recorded_job).context(NO_JOB).map_err(&refused)?;
+    let job = path.parent().and_then(earlier::recorded_job).context(NO_JOB).map_err(&refused)?;
     startup::model::check_lora_export(&job, /* merged */ false).map_err(&refused)?;
     let cure = "merge them with `elastic ckpt to-hf`";
     if let Some(base) = base_model(&job).filter(|base| hub::peft::is_adapter(Path::new(base))) {
@@ -103,7 +102,7 @@ pub(super) fn to_peft(
     let keys = &job.checkpoint;
     if let Some(start) = keys.initial_load_path.as_ref().filter(|_| !keys.initial_load_in_hf) {
         let earlier =
-            newest(start.as_ref()).ok().and_then(|it| startup::earlier::recorded_job(it.parent()?));
+            newest(start.as_ref()).ok().and_then(|it| earlier::recorded_job(it.parent()?));
         if earlier.is_some_and(|it| !it.uses_lora() && !it.checkpoint.create_seed_checkpoint) {
             let why =
                 format!("the adapters are for the weights of {start}, which PEFT does not load");

@@ -7,6 +7,7 @@ use dcp::{
 };
 use layouts::model::{Declaration, Moe, Outline};
 use settings::Config;
+use startup::model::weights;
 
 use super::{Error, export::Format, hugging_face::with_hf_names, lora::with_peft_names};
 
@@ -29,8 +30,7 @@ fn rehearse(config: &Config, format: Format) -> Result<()> {
             with_peft_names(config, &adapters, "".as_ref(), |_, _, _| Ok(()))
         }
         Format::HuggingFace | Format::Litgpt => {
-            let (names, model) =
-                (startup::model::weights::names(config)?, Zeros::of(&config.outline()?));
+            let (names, model) = (weights::names(config)?, Zeros::of(&config.outline()?));
             with_hf_names(&names, &model, None, |weights| match format {
                 Format::Litgpt => Ok(to_litgpt(weights).map(drop)?),
                 _ => Ok(()),

@@ -17,6 +17,7 @@ use clap::{ArgGroup, Args};
 use common::{error::describe, exit::Exit};
 use serde_json::json;
 use settings::Config;
+use startup::import;
 
 use self::kind::Kind;
 use super::{ExitError, print};
@@ -82,7 +83,7 @@ impl StarterArgs {
             ));
         }
         // A URL, a pattern or a mixture cannot be checked here.
-        if let Some(data) = self.data.as_deref().map(startup::import::data_path)
+        if let Some(data) = self.data.as_deref().map(import::data_path)
             && !data.contains([':', '*', '?', '['])
             && !Path::new(&data).exists()
         {
@@ -155,7 +156,7 @@ fn needs_transformers(model: &str) -> bool {
 }
 
 pub(super) fn run(folder: &Path, mut args: StarterArgs) -> Result<Exit, ExitError> {
-    let data = args.data.as_deref().map(startup::import::data_path);
+    let data = args.data.as_deref().map(import::data_path);
     if args.fleet.spot.is_some() {
         args.fleet.overrides.extend(data.map(|path| format!("--training.dataset_path={path}")));
         return spot::run(folder, &args.fleet);

@@ -10,7 +10,7 @@ use settings::{
     schema::Device,
     value::{Field, Value},
 };
-use startup::{Context, Hardware, Resolved};
+use startup::{Context, Hardware, Resolved, cost, impatience, import, machine};
 use tempfile::NamedTempFile;
 
 use super::Options;
@@ -41,8 +41,8 @@ pub(in crate::command) struct Input {
 impl Input {
     /// Prints the job's notes and warnings.
     pub(super) fn load(mut args: PlanArgs, options: &Options) -> Result<Self> {
-        startup::impatience::enable();
-        let data = options.data.as_deref().map(startup::import::data_path);
+        impatience::enable();
+        let data = options.data.as_deref().map(import::data_path);
         args.overrides.extend(data.map(|path| format!("--training.dataset_path={path}")));
         let (mut resolved, size_origin) = resolve(&mut args, options)?;
         resolved.config.elastic.nproc_per_node = args.gpus_per_node;
@@ -53,7 +53,7 @@ impl Input {
             }
             resolved.config.elastic.device = Device::Cuda;
         }
-        startup::machine::resolve_device(&mut resolved.config);
+        machine::resolve_device(&mut resolved.config);
         resolved.notes.iter().for_each(|note| eprintln!("elastic: note: {note}"));
         let largest = options.max_nodes.unwrap_or(args.nodes);
         let ranks = largest.checked_mul(args.gpus_per_node).filter(|ranks| *ranks <= MAX_RANKS);
@@ -61,7 +61,7 @@ impl Input {
             let devices = args.gpus_per_node;
             bail!("{largest} nodes of {devices} devices exceed the limit of {MAX_RANKS} ranks");
         };
-        match startup::cost::check_pipelines(&resolved.config, args.nodes) {
+        match cost::check_pipelines(&resolved.config, args.nodes) {
             // Only warn: a torchtitan file's batch depends on the cluster, which is yet to be chosen.
             Err(error) if !resolved.origins.contains_key("training.global_batch_size") => {
                 let why = describe(error);
@@ -84,8 +84,8 @@ impl Input {
         let schedule = startup::schedule_note(&config).filter(|_| has_warmup);
         let notes = [
             schedule,
-            startup::machine::precision_note(&config, ranks, gpu),
-            startup::machine::gpu_note(&config, gpu),
+            machine::precision_note(&config, ranks, gpu),
+            machine::gpu_note(&config, gpu),
         ];
         notes.into_iter().flatten().for_each(|note| eprintln!("elastic: note: {note}"));
         let max_nodes = config.elastic.max_nodes;
@@ -178,7 +178,7 @@ fn resolve(args: &mut PlanArgs, options: &Options) -> Result<(Resolved, String)>
         let kept = keeps.then(|| Some(resolved.start().own_job()?.elastic.nproc_per_node));
         args.gpus_per_node = kept.flatten().unwrap_or(u32::MAX).min(machine.gpus);
     } else if omits_gpus && is_for_here && config.elastic.use_all_gpus {
-        args.gpus_per_node = startup::machine::equal_gpus().max(1);
+        args.gpus_per_node = machine::equal_gpus().max(1);
     }
     // Reload: an imported batch may depend on the ranks. A script's does not, and loading runs it.
     let is_current = given == (args.nodes, args.gpus_per_node) || config.is_script();

@@ -4,7 +4,7 @@
 use layouts::estimate::{best_interval, goodput, tree_cost};
 use serde_json::json;
 use settings::{Config, value::Field};
-use startup::machine::memory_parts;
+use startup::{cost, machine::memory_parts};
 
 use super::{
     Planned, Table,
@@ -78,7 +78,7 @@ fn model_rows(table: &mut Table, config: &Config, planned: &Planned) {
     let mesh = planned.layout.mesh;
     let parameters = config.footprint().map_or(0, |model| model.parameters);
     table.row("model", format!("{} parameters", grouped(parameters as u64)));
-    if let Some(text) = startup::cost::describe_experts(config) {
+    if let Some(text) = cost::describe_experts(config) {
         table.row("experts", text);
     }
     if let Some(frozen) = &model.frozen {
@@ -167,7 +167,7 @@ fn traffic_rows(table: &mut Table, config: &Config, planned: &Planned) {
     let has_experts = config.expert_batches() > 1;
     let tensor = if has_experts { "expert parallel (EP)" } else { "tensor parallel (TP)" };
     table.part(tensor, traffic.tensor);
-    if !run.sharding.cuts_gradients() && !startup::cost::gpu_options(config).fast_reduction {
+    if !run.sharding.cuts_gradients() && !cost::gpu_options(config).fast_reduction {
         let cost = tree_cost(run.micro_batches, mesh.degree());
         table.row("  ordered reduction", format!("{cost:.2} times the bytes of a ring all-reduce"));
     }

@@ -3,6 +3,7 @@
 use common::{error::describe, print::counted};
 use layouts::cost::{HEADROOM, PER_GBIT};
 use settings::Config;
+use startup::machine;
 
 use super::{Input, Options, Planned, Table, Totals, notice::NoticeEstimate, size, totals};
 use crate::{
@@ -39,17 +40,15 @@ impl Verdict {
             return Self::of_bytes(planned, [needs, layout.peak.total()], "");
         };
         // The estimate of NCCL's buffers is for NVLink.
-        let nccl =
-            if gpu.has_nvlink() { startup::machine::nccl_bytes(config, layout.mesh) } else { 0.0 };
+        let nccl = if gpu.has_nvlink() { machine::nccl_bytes(config, layout.mesh) } else { 0.0 };
         let usable = (gpu.memory * 1e9 - CONTEXT_BYTES - nccl) as u64;
         let mut verdict = Self::of_bytes(planned, [needs, layout.peak.total()], "");
-        if let Err(error) = startup::machine::check_planned_gpu_memory(config, layout.mesh, usable)
-        {
+        if let Err(error) = machine::check_planned_gpu_memory(config, layout.mesh, usable) {
             verdict.warning = Some(format!("on {}s, {}", gpu.name, describe(error)));
             verdict.fits = Some(false);
         }
         verdict.may_start = verdict.warning.is_none()
-            || startup::machine::check_usable_gpu_memory(config, layout.mesh, usable).is_ok();
+            || machine::check_usable_gpu_memory(config, layout.mesh, usable).is_ok();
         let holds = |nodes: &u32| {
             let mesh = preflight::mesh(config, nodes * layout.on_node);
             mesh.is_ok_and(|it| planned.costs.model.least_gpu_memory(it).total() <= usable as f64)

@@ -5,6 +5,7 @@ use std::path::Path;
 use anyhow::Result;
 use common::{console, exit::Exit};
 use settings::{Keys, schema::Device::Auto};
+use startup::cost;
 
 use super::{setup, start::examples};
 use crate::{
@@ -61,7 +62,7 @@ fn print_config(args: &RunArgs, is_short: bool) -> Result<Exit> {
     let mut resolved = args.load()?;
     resolved.notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
     let nodes = args.standalone.unwrap_or(resolved.config.elastic.min_nodes);
-    startup::cost::check_pipelines(&resolved.config, nodes)?;
+    cost::check_pipelines(&resolved.config, nodes)?;
     let (fitted, _) = preflight::dry_run(&resolved, args.standalone, /* estimates */ false)?;
     preflight::check_group(&resolved.config, args.standalone)?;
     let masked = common::secrets::mask_line(&resolved.config.job.script_args);

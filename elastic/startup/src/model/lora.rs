@@ -46,7 +46,7 @@ pub(crate) fn lora_settings(config: &Config) -> Result<Lora> {
     Ok(lora)
 }
 
-pub fn check_lora(config: &Config) -> Result<()> {
+pub(crate) fn check_lora(config: &Config) -> Result<()> {
     if config.is_foreign() {
         bail!("lora.r: LoRA is for built-in models, and {} is not one", config.model.name.0);
     }

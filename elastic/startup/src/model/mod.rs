@@ -13,11 +13,11 @@ use hub::{CONFIG_FILE, peft};
 use layouts::model::{Extensions, Outline, hugging_face::Pretrained};
 use settings::Config;
 
+pub(crate) use self::lora::check_lora;
 pub(crate) use self::{lora::lora_settings, targets::lora_targets};
 pub use self::{
     lora::{
-        BASE_FOLDER, CONTINUED_FILE, base_weights, check_lora, check_lora_export,
-        starts_with_new_adapters,
+        BASE_FOLDER, CONTINUED_FILE, base_weights, check_lora_export, starts_with_new_adapters,
     },
     remote_weights::RemoteWeights,
 };

@@ -183,8 +183,7 @@ pub(crate) fn axolotl_advice(text: &str) -> Option<&'static str> {
 /// The text of a configuration file or pipe.
 pub(crate) fn text(file: &Path) -> Result<String, ConfigError> {
     read_bounded(file).map_err(|error| {
-        let why = format!("cannot read the configuration {}: {error}", file.display());
-        Problem::Conflict(why).into()
+        Problem::Unreadable { file: file.display().to_string(), why: error.to_string() }.into()
     })
 }
 

@@ -3,6 +3,7 @@
 
 use clap::Args;
 use serde::Serialize;
+use startup::cost;
 
 use super::{Failure, Job, group::Group, keys::ENGINE};
 
@@ -37,7 +38,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
     for &ranks in ranks {
         let mesh = config.parallel().fit(config.sharding(), ranks, config.micro_batches());
         let mesh = mesh.ok_or_else(|| format!("no mesh of {ranks} ranks"))?;
-        let (state_bytes, planned_bytes) = startup::cost::planned_bytes(&config, mesh)?;
+        let (state_bytes, planned_bytes) = cost::planned_bytes(&config, mesh)?;
         let (_, seen) =
             Group::ours("elastic", &config, ranks as usize, &["--watch"])?.steps(STEPS)?;
         let row = Row {

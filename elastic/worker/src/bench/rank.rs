@@ -19,7 +19,7 @@ use job_types::{
 };
 use layouts::peers::Host;
 use settings::Config;
-use startup::machine;
+use startup::{cost, machine};
 use transport::collective::{AbortHandle, Communicator, Listener, MeshSpec, Solo};
 use uuid::Uuid;
 
@@ -73,8 +73,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<()> {
     let node = NodeId::new(format!("n{rank}"))?;
     let host = startup::machine::host(&config, node, mesh)?;
     if config.recomputes_automatically() {
-        let costs =
-            startup::cost::on_machine(&config, mesh, startup::machine::planned_machine(&config))?;
+        let costs = cost::on_machine(&config, mesh, startup::machine::planned_machine(&config))?;
         let layout = costs.price(mesh);
         engine::recompute_activations(&mut engine, layout.recomputes, costs.short_length(&layout));
     }

@@ -82,7 +82,15 @@ pub enum Problem {
         /// What to write.
         detail: String,
     },
-    /// Keys that do not fit together, or a file that is unreadable or does not fit its key.
+    /// The configuration's file cannot be read.
+    #[error("cannot read the configuration {file}: {why}")]
+    Unreadable {
+        /// As it was given.
+        file: String,
+        /// The system's message.
+        why: String,
+    },
+    /// Keys that do not fit together, or do not fit the files that they name.
     #[error("{0}")]
     Conflict(String),
 }

@@ -12,6 +12,7 @@ use job_types::{
     health::{Health, NodeHealth},
     shard::Shard,
 };
+use settings::Config;
 
 use super::*;
 use crate::{
@@ -27,7 +28,6 @@ use crate::{
     vocabulary::Heartbeat,
 };
 use layouts::Sharding;
-use settings::Config;
 
 mod absence;
 mod agreement;

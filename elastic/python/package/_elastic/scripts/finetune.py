@@ -185,7 +185,7 @@ if has_chats:
     Trainer, Settings = data.classes()
     parts = {"train_dataset": data.dataset, "eval_dataset": held_out.dataset if held_out else None}
 if args.dpo:
-    options = {"beta": args.beta, "loss_type": args.loss_type.split(",")}
+    options = {"beta": args.beta, "loss_type": data.loss_types(args.loss_type)}
     options |= {"label_smoothing": args.label_smoothing, "max_length": args.max_seq_length}
     # `load` has decided that, and TRL's default would override it.
     options |= {"gradient_checkpointing": False}

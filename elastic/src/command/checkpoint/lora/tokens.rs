@@ -6,16 +6,13 @@ use dcp::{
 };
 use hub::merged::{HF_VOCABULARY, VOCABULARY, peft_tokens};
 use settings::Config;
+use startup::model;
 
 use super::tensor;
 
 /// The tokens whose rows a job trains.
 pub(super) fn trained(job: &Config) -> Vec<usize> {
-    startup::model::extensions(job)
-        .ok()
-        .and_then(|it| it.lora)
-        .map(|lora| lora.tokens)
-        .unwrap_or_default()
+    model::extensions(job).ok().and_then(|it| it.lora).map(|lora| lora.tokens).unwrap_or_default()
 }
 
 /// A tensor source with the `adapters`, plus the rows of the token `ids` in the merged `model`.

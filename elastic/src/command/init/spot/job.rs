@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use prepare::examples::Linked;
 use settings::{Config, Keys};
-use startup::Resolved;
+use startup::{Resolved, import};
 
 use super::{Launcher, SpotArgs};
 use crate::command::{init::REQUIREMENTS, plan::InstanceType, run::start::dataset};
@@ -83,10 +83,8 @@ impl Job {
     /// A torchtitan file has other defaults, which only `--job.config_file` applies.
     pub(super) fn torchtitan_advice(&self) -> Option<String> {
         let text = std::fs::read_to_string(&self.file).ok()?;
-        let advice = format!(
-            "\nIf it is a file of torchtitan, {}",
-            startup::import::torchtitan_advice(&self.file)
-        );
+        let advice =
+            format!("\nIf it is a file of torchtitan, {}", import::torchtitan_advice(&self.file));
         text.contains("data_parallel_shard_degree").then_some(advice)
     }
 

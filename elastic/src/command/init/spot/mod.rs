@@ -15,6 +15,7 @@ use clap::{ArgGroup, Args, ValueEnum, value_parser};
 use common::{exit::Exit, print::quoted};
 use layouts::cost::GpuModel;
 use settings::schema::{ComputePrecision, Device};
+use startup::machine;
 
 use self::job::Job;
 use crate::{
@@ -172,8 +173,7 @@ impl SpotArgs {
             plan::smallest_size(&format!("{min}:{max}")).map_err(|why| anyhow!("--nodes {why}"))?;
         }
         ensure!(
-            !self.names_machines()
-                || self.known_gpu().or_else(startup::machine::planned_gpu).is_some(),
+            !self.names_machines() || self.known_gpu().or_else(machine::planned_gpu).is_some(),
             "this machine has no GPU: name one with --gpu or --instance-type"
         );
         Ok(())
@@ -182,7 +182,7 @@ impl SpotArgs {
     /// The starter's job with a batch for the GPUs that the flags name, or else for this machine's.
     /// `None` if there are none.
     pub(super) fn sized_starter(&self, model: &str, data: &str) -> Option<settings::Config> {
-        self.known_gpu().or_else(startup::machine::planned_gpu)?;
+        self.known_gpu().or_else(machine::planned_gpu)?;
         let (cluster, _) = self.hardware();
         let nodes = self.nodes.unwrap_or((1, 1)).into();
         let sized = plan::starter([model, data], nodes, self.nproc_per_node, cluster);

@@ -13,6 +13,7 @@ use std::{
 use anyhow::{Context, Result};
 use common::{print::quoted, secrets};
 use settings::{Config, Keys};
+use startup::machine;
 
 use crate::{cli::RunArgs, launch::role};
 
@@ -39,7 +40,7 @@ pub(crate) fn repeat(words: Vec<String>) {
 
 /// This node's keys for other machines, which may be in another zone and have other GPUs.
 pub(crate) fn shared(args: &RunArgs) -> Vec<String> {
-    let gpus = startup::machine::gpu_count();
+    let gpus = machine::gpu_count();
     let has_all_gpus = args.nproc_per_node.is_some_and(|workers| workers as usize == gpus);
     let nproc_per_node = args.nproc_per_node.filter(|_| !has_all_gpus);
     let keys = RunArgs { nproc_per_node, ..args.clone() }.keys();

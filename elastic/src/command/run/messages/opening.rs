@@ -5,6 +5,7 @@ use common::{console, print::quoted};
 use job::state::JobState;
 use layouts::{mesh::Mesh, model::PRETRAINED};
 use settings::{Config, value::Field};
+use startup::cost;
 
 use crate::{
     command::{counted, grouped, run::start::restart::Restart},
@@ -52,7 +53,7 @@ fn parameters(job: &Config) -> Result<(u64, u64)> {
     if job.is_script() {
         return job.script_sizes().map(|sizes| (sizes.parameters, sizes.trained));
     }
-    let trained = startup::cost::model(job, Mesh::SOLO)?.run.model.parameters;
+    let trained = cost::model(job, Mesh::SOLO)?.run.model.parameters;
     Ok((job.footprint()?.parameters as u64, trained as u64))
 }
 

@@ -23,6 +23,7 @@ use job::{
 };
 use job_types::NodeId;
 use settings::{Config, schema::ComputePrecision};
+use startup::cost;
 use tokio::{sync::mpsc, task::JoinHandle};
 
 use super::{
@@ -374,8 +375,7 @@ fn costly_loss(config: &Config, state: &JobState) -> Option<String> {
     let (nodes, ranks) = (live().count() as u32, live().map(|node| node.slots).sum());
     // A node beyond `max_nodes` takes the lost one's place.
     let has_spare = nodes > state.spec.max_nodes;
-    startup::cost::node_loss_warning(config, nodes, ranks, state.micro_batches?)
-        .filter(|_| !has_spare)
+    cost::node_loss_warning(config, nodes, ranks, state.micro_batches?).filter(|_| !has_spare)
 }
 
 /// Reports a step without an update. In float16, gradients overflow routinely.

@@ -7,7 +7,7 @@ use common::print::counted;
 use datasets::mixture;
 use prepare::examples::{Counts, Leeway};
 use settings::Config;
-use startup::{Resolved, Start};
+use startup::{Resolved, Start, model};
 
 use crate::launch::{allocation, role};
 
@@ -41,7 +41,7 @@ pub(crate) fn leeway(resolved: &Resolved, standalone: Option<u32>) -> Leeway {
         batch_unit: micro_batches as usize * config.micro_batch_size() as usize,
         sampling: None,
         whole_up_to: (config.sft.enable && !is_set("training.seq_len"))
-            .then(|| startup::model::context_length(config)),
+            .then(|| model::context_length(config)),
     }
 }
 

@@ -21,6 +21,7 @@ use settings::{Config, schema::PromptStyle};
 use startup::{
     Resolved, Start,
     dataset::{Separator, cache_folder, explain},
+    model,
 };
 
 use super::reader::Choice;
@@ -201,9 +202,8 @@ pub(super) fn tokenize(
         let batches = entries.iter().map(batch).collect::<Result<Vec<_>, _>>()?;
         config.training.global_batch_size = batches.into_iter().max().unwrap_or(-1);
     }
-    let is_mixture = entries.len() > 1
-        && !config.sft.enable
-        && startup::model::tokenizer_folder(config).is_none();
+    let is_mixture =
+        entries.len() > 1 && !config.sft.enable && model::tokenizer_folder(config).is_none();
     let mut mixed = entries.iter().filter(|_| is_mixture);
     let prepared_tokenizer = mixed.find_map(|(_, path)| Tokenizer::of_dataset(path).ok()?);
     for (_, path) in &mut entries {
@@ -238,7 +238,7 @@ pub(super) fn tokenize(
 }
 
 fn model_tokenizer(config: &Config) -> Result<Option<Tokenizer>> {
-    Ok(startup::model::tokenizer_folder(config).as_deref().map(Tokenizer::open).transpose()?)
+    Ok(model::tokenizer_folder(config).as_deref().map(Tokenizer::open).transpose()?)
 }
 
 /// Compares the datasets' tokenizers with each other and the model's. Unrecorded ones pass.

@@ -8,7 +8,7 @@ use dcp::storage::is_url;
 use job::state::JobState;
 use job_types::Step;
 use settings::{Config, schema::Algorithm};
-use startup::{Resolved, Start};
+use startup::{Resolved, Start, model};
 
 const KEEP: &str = "checkpoint.keep_latest_k";
 
@@ -48,9 +48,8 @@ fn estimate(config: &Config) -> Option<u64> {
             config.script_sizes().ok()?.memory().state.saturating_sub(config.omitted_bytes()),
         );
     }
-    let model = startup::model::trained_outline(config)
-        .ok()
-        .filter(|_| config.elastic.worker_bin.is_none())?;
+    let model =
+        model::trained_outline(config).ok().filter(|_| config.elastic.worker_bin.is_none())?;
     let own = model.parameters().into_iter().filter(|parameter| parameter.tied.is_none());
     let parameters = own.map(|it| it.shape.iter().product::<usize>() as u64).sum::<u64>();
     // Float32 weights, with Adam's two moments or another optimizer's one.

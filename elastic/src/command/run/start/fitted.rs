@@ -11,7 +11,7 @@ use datasets::TokenFile;
 use hub::{CONFIG_FILE, assets, left_out, weights};
 use layouts::model::Moe;
 use settings::Config;
-use startup::{Resolved, Start};
+use startup::{Resolved, Start, earlier};
 
 use super::{dataset, frozen, initial, schedule, validation};
 use crate::launch::role;
@@ -84,10 +84,7 @@ pub(crate) fn check_head(Resolved { config, given, .. }: &Resolved) -> Result<()
     }
     // Weights that cannot be read are reported when the job copies them.
     let find = || {
-        left_out::other_head(
-            &*weights::open(&startup::earlier::initial_source(config).ok()??).ok()?,
-        )
-        .ok()?
+        left_out::other_head(&*weights::open(&earlier::initial_source(config).ok()??).ok()?).ok()?
     };
     if let Some([head, embedding]) = find() {
         bail!(
@@ -125,8 +122,7 @@ fn fit_balance(config: &mut Config, start: &Start, earlier: Option<&Config>) {
     }
     let keys = &config.checkpoint;
     let lacks_bias = || {
-        let source =
-            dcp::Checkpoint::open(&startup::earlier::initial_source(config).ok()??).ok()?;
+        let source = dcp::Checkpoint::open(&earlier::initial_source(config).ok()??).ok()?;
         Some(source.tensors().all(|it| !Moe::is_balance_bias(it.fqn)))
     };
     let may_load_bias = || {
@@ -166,7 +162,7 @@ fn fit_rate(Resolved { config, origins, .. }: &mut Resolved, earlier: Option<&Co
 fn is_fine_tune(config: &Config) -> bool {
     // `ckpt from-hf` writes the model's files into the checkpoint, and a job beside it.
     let is_imported = || {
-        let source = startup::earlier::initial_source(config).ok().flatten();
+        let source = earlier::initial_source(config).ok().flatten();
         source.and_then(|it| assets::read(&it).ok()).is_some_and(|it| it.contains_key(CONFIG_FILE))
     };
     let is_tuned = config.checkpoint.initial_load_in_hf || config.sft.enable || config.uses_lora();
@@ -261,7 +257,7 @@ fn aligned(fewest: u64, interval: u64) -> u64 {
 fn job_of_weights(config: &Config) -> Option<Config> {
     let keys = &config.checkpoint;
     keys.initial_load_path.as_ref().filter(|_| !keys.initial_load_in_hf)?;
-    startup::earlier::recorded_job(startup::earlier::initial_source(config).ok()??.parent()?)
+    earlier::recorded_job(earlier::initial_source(config).ok()??.parent()?)
 }
 
 /// Takes the keys that say what the `job`'s weights mean.

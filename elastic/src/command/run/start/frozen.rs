@@ -14,7 +14,7 @@ use hub::{
     tokenizer::untrained::{self, Head, Untrained},
 };
 use settings::Config;
-use startup::model::BASE_FOLDER;
+use startup::{earlier, model::BASE_FOLDER};
 
 use super::{
     dataset,
@@ -90,7 +90,7 @@ pub(crate) fn store(
             return Ok(true);
         }
         // A job that has checkpoints only restores its lost weights.
-        if let Some(earlier) = path.parent().and_then(startup::earlier::recorded_job)
+        if let Some(earlier) = path.parent().and_then(earlier::recorded_job)
             && folder.commits()?.is_empty()
         {
             check_continued(config, &earlier)?;

@@ -23,7 +23,9 @@ use hub::{
 };
 use layouts::model::{Declaration, Outline};
 use settings::Config;
-use startup::{Resolved, Start, import::RECIPE_ADVICE, model::RemoteWeights};
+use startup::{
+    Resolved, Start, earlier, import::RECIPE_ADVICE, model::RemoteWeights, model::config_json,
+};
 
 use super::{fresh, frozen};
 use crate::command::checkpoint::{FILE_BYTES, Lines, Selected, has_adapters, is_model_key, locked};
@@ -100,9 +102,7 @@ fn with_batch(commit: Commit, config: &Config, start: &Start) -> Result<Commit> 
 
 /// Whether the job exists, and has not saved since it started from weights in a bucket.
 fn restarts_from_bucket(config: &Config, folder: &Folder) -> Result<bool> {
-    if !config.checkpoint.initial_load_in_hf
-        || startup::earlier::recorded_job(folder.root()).is_none()
-    {
+    if !config.checkpoint.initial_load_in_hf || earlier::recorded_job(folder.root()).is_none() {
         return Ok(false);
     }
     let Some(weights) = RemoteWeights::read(folder.dir())? else { return Ok(false) };
@@ -117,7 +117,7 @@ pub(crate) fn prefetch(config: &Config, start: impl FnOnce() -> Start) -> Result
     let loads = config.model.pretrained.is_some() && config.checkpoint.initial_load_in_hf;
     let is_needed = loads && matches!(start(), Start::New);
     if is_needed {
-        startup::earlier::initial_source(config)?;
+        earlier::initial_source(config)?;
     }
     Ok(is_needed)
 }
@@ -127,7 +127,7 @@ pub(crate) fn replace_purged(mine: &Config) -> Result<()> {
     if !mine.uses_lora() && mine.model.hf_assets_path.is_none() {
         return Ok(());
     }
-    let Some(job) = &startup::earlier::recorded_job(&mine.checkpoint_folder()) else {
+    let Some(job) = &earlier::recorded_job(&mine.checkpoint_folder()) else {
         return Ok(());
     };
     let folder = fresh::folder(mine)?;
@@ -271,8 +271,8 @@ fn commit(config: &Config, era: u32, step: u64, files: Vec<FileDigest>) -> Resul
 
 /// Checks that what a new job starts from exists, before `--fresh` moves anything.
 pub(crate) fn check_source(config: &Config, rollback: Option<&Path>) -> Result<()> {
-    let path = rollback
-        .map_or_else(|| startup::earlier::initial_source(config), |path| Ok(Some(path.to_owned())));
+    let path =
+        rollback.map_or_else(|| earlier::initial_source(config), |path| Ok(Some(path.to_owned())));
     let Some(path) = path? else { return Ok(()) };
     let opened = match config.checkpoint.initial_load_in_hf && rollback.is_none() {
         true => weights::open(&path).map(drop),
@@ -294,8 +294,8 @@ pub(crate) fn preview(resolved: &Resolved) -> Result<Option<String>> {
     }
     // `initial_source` would download the weights of `model.pretrained`.
     let selects = keys.initial_load_path.is_some() && named.exists();
-    let path = if selects { startup::earlier::initial_source(config)? } else { None }
-        .unwrap_or(named.into());
+    let path =
+        if selects { earlier::initial_source(config)? } else { None }.unwrap_or(named.into());
     if !named.exists() || keys.initial_load_in_hf && !weights::are_local(&path) {
         let name = keys.initial_load_path.as_ref().or(config.model.pretrained.as_ref()).or(assets);
         return Ok(
@@ -526,7 +526,7 @@ fn same_model(json: &[u8], config: &Config) -> Result<()> {
     {
         bail!("{why}: add --model.disable_dropout to train without it");
     }
-    let other = startup::model::config_json::conflicts(&model, &config.description()?);
+    let other = config_json::conflicts(&model, &config.description()?);
     if other.is_empty() {
         return Ok(());
     }

@@ -3,6 +3,7 @@
 use datasets::Corpus;
 use layouts::recompute::Recompute;
 use settings::Config;
+use startup::cost;
 
 /// The micro-batches of each validation, if so many samples are `held_out`.
 pub(crate) fn micro_batches(config: &Config, held_out: u64) -> u64 {
@@ -29,7 +30,7 @@ pub(crate) fn work(config: &Config) -> Option<f64> {
         return None;
     }
     let held_out = held_out(config, &super::dataset::open(config).ok()?)?;
-    let run = startup::cost::model(config, layouts::mesh::Mesh::SOLO).ok()?.run;
+    let run = cost::model(config, layouts::mesh::Mesh::SOLO).ok()?.run;
     let recomputes = run.recompute != Recompute::Never && !config.recomputes_automatically();
     Some(micro_batches(config, held_out) as f64 / passes(config, recomputes))
 }

@@ -11,6 +11,7 @@ use dcp::{
 };
 use layouts::model::Moe;
 use serde_json::json;
+use startup::model::weights;
 
 use super::{Cost, Scale};
 
@@ -27,7 +28,7 @@ pub(super) fn import(scale: &Scale) -> Result<Cost> {
     let files = Checkpoint::open_in(bucket.dir())?;
     files.versions()?; // This opens every file, and those requests count.
     let model = hub::weights::stacked(files)?; // A layer's experts appear as one tensor.
-    startup::model::weights::with_imported(&scale.config, &*model, |model| read(model, reads))??;
+    weights::with_imported(&scale.config, &*model, |model| read(model, reads))??;
     Ok(traffic(&bucket))
 }
 
@@ -63,7 +64,7 @@ impl Source for Zeros {
 
 /// Writes the headers of the model's safetensors, in bfloat16.
 fn write_model(scale: &Scale, folder: &Path) -> Result<()> {
-    let names = startup::model::weights::names(&scale.config)?;
+    let names = weights::names(&scale.config)?;
     let stores_balance_biases = hub::weights::lost_bias_warning(names.family).is_none();
     let mut model = Zeros(Vec::new());
     for param in scale.config.outline()?.parameters() {

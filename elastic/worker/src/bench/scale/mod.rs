@@ -29,7 +29,7 @@ use layouts::{
 };
 use serde::Serialize;
 use settings::{Config, schema::Device};
-use startup::Resolved;
+use startup::{Resolved, cost, machine};
 
 use super::{Failure, keys, write_json};
 use crate::engine_config::engine_config;
@@ -169,15 +169,11 @@ impl Scale {
     /// The waves of a step under FSDP, as `[replica][round][wave]`. A round's micro-batches share
     /// an all-gather, and a wave's a reduce-scatter. Rounds are as large as `elastic plan` expects.
     fn rounds(&self) -> Result<Vec<Vec<Vec<Wave>>>> {
-        let (run, mesh) = (startup::cost::trained_cost(&self.config, self.mesh)?, self.mesh);
+        let (run, mesh) = (cost::trained_cost(&self.config, self.mesh)?, self.mesh);
         let shares = Workload::even(mesh, run.sharding, run.micro_batches).shares;
-        let size = startup::cost::on_machine(
-            &self.config,
-            mesh,
-            startup::machine::planned_machine(&self.config),
-        )?
-        .price(mesh)
-        .round;
+        let size = cost::on_machine(&self.config, mesh, machine::planned_machine(&self.config))?
+            .price(mesh)
+            .round;
         let rounds = |at| scatter::rounds(shares.of(at), shares.total(), mesh.shards, size);
         Ok((0..shares.ranks()).map(rounds).collect())
     }

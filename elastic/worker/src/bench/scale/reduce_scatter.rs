@@ -6,6 +6,7 @@ use std::{collections::BTreeSet, time::Instant};
 use anyhow::Result;
 use layouts::scatter::{Route, Teams};
 use settings::schema::Reduction;
+use startup::cost;
 
 use super::{Cost, Scale};
 
@@ -29,7 +30,7 @@ pub(super) fn waves(scale: &Scale) -> Result<Cost> {
 /// Only gradients of trained parameters from other nodes count as bytes. Each peer is one socket.
 fn count(scale: &Scale, plan: impl FnOnce(Teams) -> Vec<Route>) -> Result<Cost> {
     let Scale { config, mesh, .. } = scale;
-    let run = startup::cost::trained_cost(config, *mesh)?;
+    let run = cost::trained_cost(config, *mesh)?;
     if !run.sharding.cuts_gradients() {
         return Ok(Cost::default()); // Only ZeRO-2 and ZeRO-3 reduce-scatter unit by unit.
     }

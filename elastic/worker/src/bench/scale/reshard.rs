@@ -9,6 +9,7 @@ use job_types::{
 };
 use layouts::peers::{Host, Partners};
 use settings::schema::PeerCopies;
+use startup::machine;
 
 use super::{Cost, Scale};
 
@@ -43,7 +44,7 @@ fn shards(&Scale { ref config, mesh, .. }: &Scale) -> Result<Vec<Vec<Shard>>> {
         Ok(Host { node: NodeId::new(&machine)?, domain: None, machine, capacity })
     };
     let hosts = (0..mesh.ranks()).map(host).collect::<Result<Vec<_>>>()?;
-    let partners = Partners::place(mesh, &hosts, &startup::machine::peer_policy(config));
+    let partners = Partners::place(mesh, &hosts, &machine::peer_policy(config));
     Ok((0..mesh.ranks()).map(|rank| partners.shards(mesh, rank).collect()).collect())
 }
 
