@@ -53,8 +53,9 @@ nav:
       - limits.md
       - reference/benchmarks.md
   - Train:
-      - Built-in engine:
+      - A job file:
           - guides/finetune.md
+          - guides/preferences-and-images.md
           - guides/pretrain.md
       - Your own script:
           - guides/trainer.md

@@ -14,7 +14,7 @@ wanted+=" pytest==9.2.0 diffusers==0.43.0 pyarrow==27.0.0 trl==1.20.0 datasets==
 # Reads the docstrings for docs/reference/python-api.md.
 wanted+=" griffelib==2.4.1"
 # The S3 server.
-wanted+=" moto[s3]==5.2.7 flask flask-cors"
+wanted+=" moto[s3]==5.2.7 flask flask-cors pillow"
 
 complete() {
     # shellcheck disable=SC2086 # several requirements
@@ -29,7 +29,14 @@ for wanted in sys.argv[1:]:
 PYTHON
 }
 
+# Only the tests of images see it, because it makes every import of transformers slower.
+add_torchvision() {
+    [ -d "$venv/vision/torchvision" ] ||
+        "$venv/bin/pip" install --quiet --no-deps --target "$venv/vision" torchvision==0.26.0
+}
+
 if complete; then
+    add_torchvision
     exit 0
 fi
 echo "venv: installing $wanted into $venv (4.8 GB)"
@@ -41,4 +48,5 @@ if ! [ -x "$venv/bin/pip" ]; then
 fi
 # shellcheck disable=SC2086 # several requirements
 "$venv/bin/pip" install --quiet $wanted
+add_torchvision
 complete

@@ -45,6 +45,7 @@ See "Released digests" in docs/internals/testing.md."""
 # These have changed since the snapshot, with an upgrade step in the changelog.
 CHANGED = (
     r"alias finetune.*: (lr_scheduler\.warmup_steps = 100|sft\.fit_seq_len = true)"
+    r"|alias finetune.*: validation\.freq = 600"
     r"|python read_examples default max_length = 2048"
     r"|elastic data prepare --validation-fraction defaults to 0\.05"
     # `shm-copy` is a hidden alias of `shm`.

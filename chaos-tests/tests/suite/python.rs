@@ -154,6 +154,16 @@ fn finetune() {
 }
 
 #[test]
+fn preferences_and_images() {
+    pytest(&["test_preferences.py", "test_images.py"]);
+}
+
+#[test]
+fn judging() {
+    pytest(&["test_judging.py"]);
+}
+
+#[test]
 fn tiled_loss() {
     pytest(&["test_tiled_loss.py"]);
 }

@@ -10,11 +10,12 @@ from pathlib import Path
 from subprocess import PIPE, Popen
 
 CLOCK = """
-import time, transformers
+import resource, time, transformers
 class Clock(transformers.TrainerCallback):
     began = 0
     def on_step_end(self, *_, **__):
-        print("clock", time.{clock}() - self.began, flush=True)
+        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        print("clock", time.{clock}() - self.began, peak, flush=True)
         input()
         self.began = time.{clock}()
 trainer.add_callback(Clock())
@@ -22,8 +23,8 @@ trainer.train()
 """
 
 
-def step_seconds(source: str) -> Iterator[float]:
-    """The trainer runs only while its next step time is awaited."""
+def step_seconds(source: str) -> Iterator[tuple[float, int]]:
+    """Also gives the peak memory in KiB. The trainer runs only while its next step is awaited."""
     env = os.environ | {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "train.py").write_text(source)
@@ -33,7 +34,7 @@ def step_seconds(source: str) -> Iterator[float]:
             try:
                 for line in trainer.stdout:
                     if line.startswith("clock"):
-                        yield float(line.split()[1])
+                        yield float(line.split()[1]), int(line.split()[2])
                         print(file=trainer.stdin, flush=True)
             finally:
                 trainer.kill()
@@ -54,7 +55,10 @@ def compare(sources: dict[str, str], steps: int, clock: str) -> None:
     # The first step warms up.
     rows = list(islice(zip(*trainers, strict=True), 1, steps + 1))
     for at, name in enumerate(sources):
-        seconds = statistics.median(row[at] for row in rows)
-        ratios = [row[at] / row[0] for row in rows]
+        seconds = statistics.median(row[at][0] for row in rows)
+        ratios = [row[at][0] / row[0][0] for row in rows]
         spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
-        print(f"{name}: {seconds:.3f} s, ratio {statistics.median(ratios):.2f} ({spread})")
+        memory = f"peak memory {rows[-1][at][1] / rows[-1][0][1]:.2f}"
+        print(
+            f"{name}: {seconds:.3f} s, ratio {statistics.median(ratios):.2f} ({spread}), {memory}"
+        )

@@ -11,6 +11,7 @@ import shlex
 import struct
 import subprocess
 from collections import Counter
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -116,6 +117,11 @@ def size_of(folder):
     return sum(it.stat().st_size for it in folder.rglob("*") if it.is_file())
 
 
+def is_continued(before, after):
+    trains, length, *ids = after
+    return not trains and len(ids) == length and before[2:][1 - length :] == ids[:-1]
+
+
 class Run:
     """What a real job did."""
 
@@ -133,7 +139,10 @@ class Run:
         lookups = [[*map(int, it.split())] for it in Path("probe.log").read_text().splitlines()]
         # A starting worker tests its arithmetic on a model of another width.
         lookups = [rest for width, *rest in lookups if width == WIDTH]
-        for trains, length, *ids in lookups:
+        # A fine-tune answers some prompts, which feeds it the same text with one more token.
+        grown = [at for at, pair in enumerate(pairwise(lookups)) if is_continued(*pair)]
+        answers = {*grown, *(at + 1 for at in grown)} if is_fine_tune else ()
+        for trains, length, *ids in (it for at, it in enumerate(lookups) if at not in answers):
             # Pretraining ends with a text sample, whose prompt is shorter than a sequence.
             if not is_fine_tune and length < lookups[0][1]:
                 break

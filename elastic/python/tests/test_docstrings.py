@@ -10,8 +10,9 @@ def test_every_example_in_a_docstring_runs() -> None:
     write_tokenizer("tokenizer")
     write_model()
     write_records("chats.jsonl")
+    Path("pairs.jsonl").write_text('{"prompt": "Q?", "chosen": "Yes", "rejected": "No"}')
     cache = str(Path("cache").absolute())
     output = Process(PYTHON, SCRIPTS / "docstring_examples.py", XDG_CACHE_HOME=cache).finish()
-    assert "ran 21 examples" in output, output
+    assert "ran 23 examples" in output, output
     # The examples of `Step.once` and `Accelerator.once` write these.
     assert Path("model.pt").exists() and Path("out/model.safetensors").exists()

@@ -135,6 +135,23 @@ def test_campaign_finetune_guide() -> None:
     assert "1 of 70" in Process(ELASTIC, "run", "own/finetune.toml", "--print-examples=1").finish()
 
 
+def test_campaign_preferences_guide() -> None:
+    write_model(f"hub/models/{SMALL_MODEL}")
+    Process(ELASTIC, "init", "examples", "--finetune").finish()
+    Path("examples/data.jsonl").rename("chats.jsonl")
+    with Page("docs/guides/preferences-and-images.md") as page:
+        page.skip("pip install")
+        pair = json.loads(page.take("No idea"))
+        pairs = [pair | {"prompt": f"{pair['prompt']} ({n})"} for n in range(40)]
+        Path("pairs.jsonl").write_text("".join(json.dumps(it) + "\n" for it in pairs))
+        # test_images.py has this form.
+        assert json.loads(page.take("A cat"))["images"]
+        page.run("--data chats.jsonl")
+        assert "of 2 held-out pairs rightly" in page.run("--data pairs.jsonl")
+        page.run("elastic ckpt to-hf")
+        AUTO.from_pretrained("hf-model")
+
+
 def test_campaign_result_guide() -> None:
     write_model(f"hub/models/{SMALL_MODEL}")
     Process(ELASTIC, "init", "--finetune").finish()

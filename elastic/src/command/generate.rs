@@ -35,8 +35,12 @@ fn value_of(flag: &str, arguments: &[String]) -> Option<(RangeInclusive<usize>, 
 fn with_plain_chat(arguments: &[String]) -> anyhow::Result<Vec<String>> {
     let mut all = arguments.to_vec();
     if let Some((place, chat)) = value_of("--chat", arguments) {
-        let has_prompt = value_of("--prompt", arguments).is_some();
-        all.splice(place, [format!("--chat={}", prepare::examples::question(&chat, has_prompt)?)]);
+        let [has_prompt, has_system] =
+            ["--prompt", "--system"].map(|it| value_of(it, arguments).is_some());
+        all.splice(
+            place,
+            [format!("--chat={}", prepare::examples::question(&chat, has_prompt, has_system)?)],
+        );
     }
     Ok(all)
 }

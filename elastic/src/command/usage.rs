@@ -23,6 +23,10 @@ pub(super) fn record_gpus(folder: &Path, gpus: usize) {
 
 /// What a job's rate of tokens counts. A fine-tuning job leaves out its prompts by default.
 pub(super) fn rate_unit(config: &Config) -> &'static str {
+    // DPO's loss is no mean over tokens, so nothing counts those.
+    if config.trainer_argument("dpo").is_some_and(|it| it == "true") {
+        return "micro-batches/s";
+    }
     if config.sft.enable && config.sft.mask_prompt { "tok/s (responses)" } else { "tok/s" }
 }
 

@@ -41,7 +41,7 @@ pub(crate) struct Arguments {
     /// A system prompt.
     #[arg(long, value_name = "TEXT", conflicts_with = "raw")]
     system: Option<String>,
-    /// A chat to answer, as JSON or a file with it: a record as in the training data, with its
+    /// A chat to answer, as JSON or a file with it: a record (the first) as in the training data, with its
     /// tools. Answers at its end are left out, and --prompt is added as the user's next message.
     #[arg(long, value_name = "FILE", conflicts_with = "raw")]
     chat: Option<String>,

@@ -9,19 +9,21 @@ use std::{
 };
 
 use anyhow::{Result, bail, ensure};
+use common::print::counted;
 use datasets::Split;
 use minijinja::Value;
 use serde::Serialize;
 use settings::Config;
 
 use super::{
+    encode::Encoder,
     images::{self, Image, Store},
     notes::{Remark, Remarks},
     pairs,
     record::{Conversation, Example, Forms},
     turn::{Spelling, Turn},
 };
-use crate::records::Object;
+use crate::{note, records::Object};
 
 /// Beside the token files, by [`Split`]. The Python package's `_chats.py` reads them.
 const FILES: [&str; 2] = ["train.jsonl", "validation.jsonl"];
@@ -42,6 +44,7 @@ impl Content {
     pub(super) fn read(
         self,
         forms: &Forms,
+        encoder: &Encoder,
         fields: &Object,
         remarks: &mut Remarks,
     ) -> Result<Chat> {
@@ -51,19 +54,28 @@ impl Content {
         } else {
             Vec::new()
         };
-        let sides =
-            if self.pairs { pairs::sides(fields, &forms.columns)?.into() } else { vec![fields] };
+        let is_question = |text: &str| self.images || encoder.is_question(text);
+        let sides = if self.pairs {
+            pairs::sides(fields, &forms.columns, &is_question)?.into()
+        } else {
+            vec![fields]
+        };
         let (mut examples, mut images) = (Vec::new(), Vec::new());
         for mut side in sides {
             // Both sides of a pair have the prompt's images.
             images = if self.images { images::mark(&mut side, &column)? } else { Vec::new() };
             examples.push(forms.example(&side, remarks)?);
         }
+        remarks.remove(&Remark::Unformatted);
+        if self.images {
+            examples.iter().try_for_each(check_for_processor)?;
+        }
+        let (count, spelling) = (images.len(), encoder.spelling(&examples)?);
         let mut lines = match &examples[..] {
             _ if examples.iter().any(|it| matches!(it, Example::Empty)) => Vec::new(),
-            [Example::Conversation(chat)] => answers(chat, images.len())?,
+            [Example::Conversation(chat)] => answers(chat, count, spelling)?,
             [Example::Conversation(chosen), Example::Conversation(rejected)] => {
-                Vec::from_iter(pair(chosen, rejected, images.len())?)
+                Vec::from_iter(pair(chosen, rejected, count, spelling)?)
             }
             [chosen, rejected] if images.is_empty() => {
                 Vec::from_iter(plain_pair(chosen, rejected)?)
@@ -82,6 +94,20 @@ impl Content {
         remarks.extend((lines.len() > 1).then_some(Remark::SplitAnswers));
         lines.iter_mut().for_each(|line| line.images = images[..line.image_count].to_vec());
         Ok(Chat { examples, lines })
+    }
+}
+
+/// Refuses what TRL's collators for images would drop, or fail on in the middle of a job.
+fn check_for_processor(example: &Example) -> Result<()> {
+    let Example::Conversation(chat) = example else { return Ok(()) };
+    ensure!(
+        chat.tools.is_none(),
+        "it has tools, which TRL leaves out of chats with images: describe them in a system prompt"
+    );
+    let mut roles = chat.turns.iter().map(Turn::role);
+    match roles.find(|it| !["system", "user", "assistant", "tool"].contains(it)) {
+        Some(role) => bail!("TRL does not take the role {role:?} in chats with images"),
+        None => Ok(()),
     }
 }
 
@@ -109,10 +135,10 @@ impl Line {
     fn after(
         chat: &Conversation,
         prompt: usize,
-        images: usize,
+        (images, spelling): (usize, Spelling),
         mut fields: Vec<(&str, Value)>,
     ) -> Result<Self> {
-        let (messages, count) = images::messages(&chat.turns, prompt, images)?;
+        let (messages, count) = images::messages(&chat.turns, prompt, images, spelling)?;
         fields.insert(0, ("prompt", messages));
         fields.extend(chat.tools.clone().map(|tools| ("tools", tools)));
         fields.extend(chat.variables.clone().map(|it| ("chat_template_kwargs", it)));
@@ -120,21 +146,32 @@ impl Line {
     }
 }
 
-fn messages(turns: &[Turn]) -> Value {
-    turns.iter().map(|turn| turn.message(Spelling::default(), &[])).collect()
+fn messages(turns: &[Turn], spelling: Spelling) -> Value {
+    turns.iter().map(|turn| turn.message(spelling, &[])).collect()
 }
 
 /// TRL can leave only a prompt out of the loss, so each answer is an example of its own.
-fn answers(chat: &Conversation, images: usize) -> Result<Vec<Line>> {
+fn answers(chat: &Conversation, images: usize, spelling: Spelling) -> Result<Vec<Line>> {
     let trained = chat.turns.iter().enumerate().filter(|(at, turn)| *at > 0 && turn.is_trained);
     let line = |(at, _)| {
-        Line::after(chat, at, images, vec![("completion", messages(&chat.turns[at..=at]))])
+        Line::after(
+            chat,
+            at,
+            (images, spelling),
+            vec![("completion", messages(&chat.turns[at..=at], spelling))],
+        )
     };
     trained.map(line).collect()
 }
 
 /// The prompt is what both sides begin with. `None` if that is all.
-fn pair(chosen: &Conversation, rejected: &Conversation, images: usize) -> Result<Option<Line>> {
+fn pair(
+    chosen: &Conversation,
+    rejected: &Conversation,
+    images: usize,
+    spelling: Spelling,
+) -> Result<Option<Line>> {
+    let messages = |turns: &[Turn]| messages(turns, spelling);
     let sides = [&chosen.turns[..], &rejected.turns[..]];
     let same = |at: &usize| messages(&sides[0][*at..=*at]) == messages(&sides[1][*at..=*at]);
     let prompt = (0..sides[0].len().min(sides[1].len())).take_while(same).count();
@@ -147,8 +184,12 @@ fn pair(chosen: &Conversation, rejected: &Conversation, images: usize) -> Result
         prompt > 0 && is_answer(better) && is_answer(worse),
         "its chosen and rejected messages are not two answers to the same prompt"
     );
+    ensure!(
+        better.iter().chain(worse).all(|turn| turn.role() == "assistant"),
+        "its sides go on with messages that are no answers, which TRL would put into the loss: end both after the first answer that differs"
+    );
     let sides = vec![("chosen", messages(better)), ("rejected", messages(worse))];
-    Line::after(chosen, prompt, images, sides).map(Some)
+    Line::after(chosen, prompt, (images, spelling), sides).map(Some)
 }
 
 /// Texts that are joined as they are. Without a prompt, TRL takes what both begin with.
@@ -173,6 +214,7 @@ fn plain_pair(chosen: &Example, rejected: &Example) -> Result<Option<Line>> {
 pub(super) struct Writer {
     folder: PathBuf,
     train: BufWriter<File>,
+    trained: usize,
     /// By the number of their record. Those that are also trained on go in the end.
     held_out: Vec<(u32, String)>,
     images: Store,
@@ -181,7 +223,13 @@ pub(super) struct Writer {
 impl Writer {
     pub(super) fn new(folder: &Path) -> io::Result<Self> {
         let train = BufWriter::new(File::create(folder.join(FILES[0]))?);
-        Ok(Self { folder: folder.into(), train, held_out: Vec::new(), images: Store::new(folder) })
+        Ok(Self {
+            folder: folder.into(),
+            train,
+            trained: 0,
+            held_out: Vec::new(),
+            images: Store::new(folder),
+        })
     }
 
     /// Adds the `lines` of the record with this `number`, which is at `place` in the file `source`.
@@ -198,7 +246,10 @@ impl Writer {
             // The record stays text, so that the keys of its tools keep their order.
             let text = format!("[{}, {images}, {}]\n", line.text, serde_json::json!(place));
             match split {
-                Split::Train => self.train.write_all(text.as_bytes())?,
+                Split::Train => {
+                    self.train.write_all(text.as_bytes())?;
+                    self.trained += 1;
+                }
                 Split::Validation => self.held_out.push((number, text)),
             }
         }
@@ -207,6 +258,7 @@ impl Writer {
 
     pub(super) fn finish(mut self, is_held_out: impl Fn(u32) -> bool) -> io::Result<()> {
         self.held_out.retain(|(number, _)| is_held_out(*number));
+        note(&format!("{}; {} held out", counted(self.trained, "example"), self.held_out.len()));
         let text = String::from_iter(self.held_out.into_iter().map(|(_, text)| text));
         std::fs::write(self.folder.join(FILES[1]), text)?;
         self.images.finish()?;

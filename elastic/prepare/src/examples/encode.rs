@@ -12,6 +12,7 @@ use super::{
     render::Chat,
     served::{Server, difference},
     stops::Stops,
+    turn::Spelling,
 };
 use crate::{Reader, records::UNSUPPORTED, text::char_start};
 
@@ -94,6 +95,31 @@ impl Encoder<'_> {
         let is_plain = matches!(example, Example::Plain { prompt, .. }
             if !prompt.is_empty() || self.prompter.stamp().is_none());
         Ok(Encoded { sequences: vec![tokens], is_plain, ..Encoded::default() })
+    }
+
+    /// How the template takes the tool calls of these examples.
+    pub(super) fn spelling(&self, examples: &[Example]) -> Result<Spelling> {
+        let mut all = Spelling::default();
+        for example in examples {
+            if let Example::Conversation(conversation) = example
+                && conversation.turns.iter().any(|turn| turn.get("tool_calls").is_some())
+            {
+                let server =
+                    Server { prompter: self.prompter, tokenizer: self.tokenizer, conversation };
+                let own = Chat::new(&server, None, /* is_served */ false)?.spelling;
+                all.quoted_arguments |= own.quoted_arguments;
+                all.empty_content |= own.empty_content;
+            }
+        }
+        Ok(all)
+    }
+
+    /// Whether the chat template could format `text`, which it has not done already.
+    pub(super) fn is_question(&self, text: &str) -> bool {
+        let tokens = self.tokenizer.encode_one(text).unwrap_or_default();
+        let mut tokens = tokens.into_iter().filter_map(|id| self.tokenizer.token(id));
+        self.prompter.stamp().is_some()
+            && !tokens.any(|it| self.tokenizer.control_token(&it).is_some())
     }
 
     fn pretokenized(&self, tokens: &[(u32, bool)]) -> Result<Encoded> {

@@ -85,10 +85,13 @@ pub(super) fn mark(fields: &mut Object, column: &[Image]) -> Result<Vec<Image>> 
     for (_, value) in fields {
         let Some(messages) = items(&decoded(value.clone())) else { continue };
         let mut marked = Vec::new();
-        for message in messages {
-            marked.push(mark_message(message, &mut inline)?);
+        for message in &messages {
+            marked.push(mark_message(message.clone(), &mut inline)?);
         }
-        *value = marked.into();
+        // A text may be JSON too, such as an answer that gives a bounding box.
+        if marked != messages {
+            *value = marked.into();
+        }
     }
     // A column may repeat what the messages name by their paths.
     Ok(if column.is_empty() { inline } else { column.to_vec() })
@@ -113,10 +116,15 @@ fn mark_message(message: Value, found: &mut Vec<Image>) -> Result<Value> {
 
 /// The first `count` of a chat's turns, with a part for each of their images, and the number of
 /// those. A chat without marks has all its `images` before the user's first text, as in TRL.
-pub(super) fn messages(turns: &[Turn], count: usize, images: usize) -> Result<(Value, usize)> {
+pub(super) fn messages(
+    turns: &[Turn],
+    count: usize,
+    images: usize,
+    spelling: Spelling,
+) -> Result<(Value, usize)> {
     let marks_of = |turn: &Turn| turn.text("content").matches(MARK).count();
     let (of_users, others): (Vec<_>, Vec<_>) =
-        turns.iter().partition(|it| it.role() != "assistant");
+        turns.iter().partition(|it| ["user", "system"].contains(&it.role()));
     let marks: usize = of_users.into_iter().map(marks_of).sum();
     ensure!(
         marks == 0 || marks == images,
@@ -124,12 +132,12 @@ pub(super) fn messages(turns: &[Turn], count: usize, images: usize) -> Result<(V
     );
     ensure!(
         images == 0 || others.into_iter().all(|it| marks_of(it) == 0),
-        "one of its answers has an image"
+        "an answer or a tool's result has an image, but TRL takes images only from the user"
     );
     let first = turns.iter().position(|turn| turn.role() == "user").filter(|_| marks == 0);
     let (mut messages, mut placed) = (Vec::new(), 0);
     for (at, turn) in turns[..count].iter().enumerate() {
-        let mut fields = entries(&turn.message(Spelling::default(), &[])).unwrap_or_default();
+        let mut fields = entries(&turn.message(spelling, &[])).unwrap_or_default();
         let text = MARK.repeat(if first == Some(at) { images } else { 0 }) + turn.text("content");
         if images > 0 && text.contains(MARK) {
             placed += text.matches(MARK).count();

@@ -430,7 +430,7 @@ impl Builder<'_> {
             let encoded = match (record, chats) {
                 (Record::Current(fields), Some((content, _))) => {
                     let Chat { examples, lines: found } =
-                        content.read(forms, fields, &mut remarks)?;
+                        content.read(forms, encoder, fields, &mut remarks)?;
                     lines = found;
                     encoder.encode_all(&examples, &mut remarks)?
                 }
@@ -641,12 +641,14 @@ impl Builder<'_> {
             true => "whose padding is skipped".into(),
             false => format!("{full:.0} % full"),
         };
-        note(&format!(
-            "{} in {} of {seq_len} tokens, {padding}; {} held out",
-            counted(trained.lengths().len(), "example"),
-            counted(train.count as usize / seq_len, "sequence"),
-            held_out.lengths().len(),
-        ));
+        if recipe.chats.is_none() {
+            note(&format!(
+                "{} in {} of {seq_len} tokens, {padding}; {} held out",
+                counted(trained.lengths().len(), "example"),
+                counted(train.count as usize / seq_len, "sequence"),
+                held_out.lengths().len(),
+            ));
+        }
         let dataset = Dataset {
             digest: hex::encode(digest(&train, &validation)),
             tokenizer: tokenizer.description(),

@@ -12,8 +12,13 @@ use super::{
 };
 use crate::records::{Object, is_named};
 
-/// The record with its chosen answer, and with its rejected one.
-pub(super) fn sides(mut fields: Object, columns: &Columns) -> Result<[Object; 2]> {
+/// The record with its chosen answer, and with its rejected one. A `prompt` that is text gets the
+/// chat template if it `is_question`, and is otherwise joined with the answer, as in TRL.
+pub(super) fn sides(
+    mut fields: Object,
+    columns: &Columns,
+    is_question: &dyn Fn(&str) -> bool,
+) -> Result<[Object; 2]> {
     let mut take = |side: &str, names: &str| {
         let is_side = |name: &str| {
             columns.mapped(side).map_or_else(|| is_among(name, names), |it| is_named(name, it))
@@ -32,10 +37,15 @@ pub(super) fn sides(mut fields: Object, columns: &Columns) -> Result<[Object; 2]
         let (_, input) = fields.remove(at);
         fields.extend(entries(&decoded(input)).unwrap_or_default());
     }
-    Ok(answers.map(|answer| side(fields.clone(), answer, columns)))
+    Ok(answers.map(|answer| side(fields.clone(), answer, columns, is_question)))
 }
 
-fn side(mut fields: Object, answer: Value, columns: &Columns) -> Object {
+fn side(
+    mut fields: Object,
+    answer: Value,
+    columns: &Columns,
+    is_question: &dyn Fn(&str) -> bool,
+) -> Object {
     let column = |field: &'static str| columns.of(field).unwrap_or(field).to_owned();
     let mut take = |names: &[&'static str]| {
         let is_wanted = |name: &str| names.iter().any(|field| is_named(name, &column(field)));
@@ -57,11 +67,15 @@ fn side(mut fields: Object, answer: Value, columns: &Columns) -> Object {
         fields.push((column("messages"), answer));
         return fields;
     }
+    let mut response = "completion";
     if let Some(mut history) = history {
         take(&PROMPT);
         history.pop_if(|last| is_assistant(last));
         fields.push((column("prompt"), history.into()));
     } else if let Some(prompt) = take(&PROMPT) {
+        if prompt.1.as_str().is_some_and(is_question) {
+            response = "output";
+        }
         fields.push(prompt);
     } else if let Some((_, question)) = take(&["question"]) {
         fields.push((column("instruction"), question));
@@ -69,6 +83,6 @@ fn side(mut fields: Object, answer: Value, columns: &Columns) -> Object {
         fields.push((column("text"), answer));
         return fields;
     }
-    fields.push((column("completion"), messages.map_or(answer, Value::from)));
+    fields.push((column(response), messages.map_or(answer, Value::from)));
     fields
 }

@@ -37,7 +37,7 @@ pub(super) struct Chat<'a> {
     is_served: bool,
     /// Describes the first trained response that does not.
     other_prompt: Cell<Option<Remark>>,
-    spelling: Spelling,
+    pub(super) spelling: Spelling,
     messages: Vec<Value>,
     /// The whole conversation, as transformers' `apply_chat_template` renders it.
     pub(super) whole: Rendered,

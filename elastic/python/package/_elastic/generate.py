@@ -95,9 +95,10 @@ def generate(args: argparse.Namespace, scratch: Path) -> str:
     model, tokenizer = load(folder)
     if is_chat := bool(tokenizer.chat_template) and not args.raw:
         messages = args.chat.get("messages", [])
-        messages += [{"role": "user", "content": args.prompt}] if args.prompt or not messages else []
-        if args.system is not None:
-            messages = [one for one in messages if one["role"] != "system"]
+        messages += (
+            [{"role": "user", "content": args.prompt}] if args.prompt or not messages else []
+        )
+        if args.system:
             messages.insert(0, {"role": "system", "content": args.system})
         options = args.chat.get("chat_template_kwargs", {}) | {"add_generation_prompt": True}
         tools = args.chat.get("tools")

@@ -144,7 +144,7 @@ def read_chats(
     flags = [f"--val-split-fraction={val_split_fraction}"]
     flags += ["--pairs"] * pairs + ["--images"] * has_images
     tokens = prepare_examples(data, tokenizer, flags, **reading)
-    folder, parts = Path(tokens._folder), []
+    folder, parts = Path(tokens._folder), list[Chats]()
     for file in map(folder.joinpath, FILES):
         lines = datasets.Dataset.from_dict({"text": []})
         if file.stat().st_size:

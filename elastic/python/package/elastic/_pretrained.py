@@ -82,7 +82,9 @@ class Pretrained:
         with torch.device("meta"):
             self._skeleton = self._class._from_config(self._config)
         # The tokenizers of mistral-common have no chat template.
-        options |= {"mistral_format": False} | ({} if vocabulary == name else {"config": self._config})
+        options |= {"mistral_format": False} | (
+            {} if vocabulary == name else {"config": self._config}
+        )
         tokenizer = library.AutoTokenizer.from_pretrained(vocabulary, **options)
         # Without its files, transformers makes a tokenizer that has no words.
         if len(tokenizer) <= len(tokenizer.added_tokens_decoder) + 1:
@@ -296,7 +298,7 @@ class Pretrained:
     def record_answers(self, trainer: Any) -> None:
         """Adds the answers to three held-out prompts, before and after training, to the report.
 
-        It does nothing outside a job, and warns if the model does not fit on one device.
+        It needs a job with `eval_on_start`, and warns if the model does not fit on one device.
 
         Args:
             trainer: A `Trainer` that has trained the model from `load`, and saved it.
@@ -306,7 +308,9 @@ class Pretrained:
             source.record_answers(trainer)
             ```
         """
-        if launch.current and trainer.eval_dataset and not self._is_from_scratch:
+        history = trainer.state.log_history
+        has_begun_with_one = any(log["step"] == 0 and "eval_loss" in log for log in history)
+        if launch.current and has_begun_with_one and not self._is_from_scratch:
             try:
                 load = functools.partial(self.load, activation_checkpointing=False)
                 answers.record(launch.current, trainer, self.tokenizer, load)

@@ -68,11 +68,13 @@ def run_examples_of_trainer() -> None:
     tokenizer = LIBRARY.PreTrainedTokenizerFast.from_pretrained("tokenizer", pad_token="</s>")
     batch = run_example(elastic.read_examples, tokenizer=tokenizer)["batch"]
     assert len(batch["labels"]) == 2
+    assert len(run_example(elastic.read_chats, tokenizer=tokenizer)["pairs"]) == 1
     source = run_example(elastic.Pretrained)["source"]
     for method in (source.load, source.lora_targets, source.lora_tokens, source.save_processor):
         run_example(method, source=source)
     args = LIBRARY.TrainingArguments("trainer", max_steps=1, report_to="none")
-    run_example(source.save, source=source, trainer=LIBRARY.Trainer(source.load(), args))
+    for method in (source.save, source.record_answers):
+        run_example(method, source=source, trainer=LIBRARY.Trainer(source.load(), args))
     trainer = run_example(elastic.hf, args=args, **language_job())["trainer"]
     assert trainer.state.global_step == 1
 

@@ -234,8 +234,7 @@ fn one_size(input: &Input, options: &Options) -> Result<String> {
 }
 
 fn warn_of_waste(config: &settings::Config, totals: &Totals) {
-    let costly = totals.validation.filter(|it| it.share > job::validations::COSTLY_SHARE);
-    let validation = costly.map(|it| validation::warning(config, it.share));
+    let validation = totals.validation.and_then(|it| validation::warning(config, it.share));
     for warning in totals.epochs_warning(config).into_iter().chain(validation) {
         eprintln!("elastic: warning: {warning}");
     }

@@ -128,7 +128,8 @@ impl Validation {
             read_held_out(input).unwrap_or_else(|| assumed_held_out(config, steps as f64 * batch));
         let micro_batches = validation::micro_batches(config, held_out);
         let recomputes = layout.recomputes || config.script_work().is_some_and(|it| it.recomputes);
-        let count = (steps - 1) / config.validation.freq + 1;
+        let count =
+            (steps - 1) / config.validation.freq + 1 + u64::from(config.validation.on_start);
         let rounds = count as f64 * micro_batches.div_ceil(layout.mesh.degree().into()) as f64;
         let (turns, passes) = (run.turns(layout.mesh), validation::passes(config, recomputes));
         let each = match planned.step() {

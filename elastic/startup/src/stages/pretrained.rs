@@ -48,6 +48,11 @@ pub(crate) fn read(resolved: &mut Resolved) -> Result<()> {
     if resolved.config.dpo.enable {
         resolved.derive("sft.enable", &Value::Bool(true), "dpo.enable")?;
     }
+    let Config { sft, .. } = &resolved.config;
+    ensure!(
+        sft.enable || !resolved.config.needs_trl(),
+        "dpo.enable and sft.images need sft.enable"
+    );
     if let Some(name) = resolved.config.model.pretrained.clone() {
         apply_model(resolved, &name).with_context(|| format!("model.pretrained = {name:?}"))?;
     } else {

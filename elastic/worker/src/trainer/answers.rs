@@ -1,6 +1,9 @@
 //! Has a fine-tuned model answer some held-out prompts, for the report.
 
-use std::time::{Duration, Instant};
+use std::{
+    cell::Cell,
+    time::{Duration, Instant},
+};
 
 use actors::worker::TrainerError;
 use anyhow::{Context as _, Result};
@@ -80,8 +83,18 @@ fn write(
     for (prompt, expected) in held_out(&TokenFile::open_split(dataset, Split::Validation)?)? {
         let ids = Vec::from_iter(prompt.iter().copied().map(i64::from));
         let began = Instant::now();
-        let gives_up = || abort() || began.elapsed() > MAX_TIME;
-        let text = speak_until(engine, &tokenizer, &ids, MAX_TOKENS, (0.0, 0), (&stop, &gives_up))?;
+        let (tokens, is_cut) = (Cell::new(0), Cell::new(false));
+        // It is asked after each token that does not end the answer.
+        let gives_up = || {
+            tokens.set(tokens.get() + 1);
+            is_cut.set(tokens.get() >= MAX_TOKENS || abort() || began.elapsed() > MAX_TIME);
+            is_cut.get()
+        };
+        let mut text =
+            speak_until(engine, &tokenizer, &ids, MAX_TOKENS, (0.0, 0), (&stop, &gives_up))?;
+        if is_cut.get() {
+            text += " [cut off]";
+        }
         let prompt = verbatim::decode(&tokenizer, &prompt)?;
         let (before, after) = match moment {
             Moment::Before => (Some(text), None),

@@ -169,13 +169,18 @@ def loss(outputs: Any, labels: torch.Tensor, num_items_in_batch: Any = None) -> 
     return total
 
 
-class Patience(transformers.TrainerCallback):
-    """Stops a job that no longer improves. The trainer's history is all the state that it needs."""
+class Judge(transformers.TrainerCallback):
+    """Reports on pairs, and stops a job that no longer improves. Its only state is the history."""
 
     def on_evaluate(self, _: Any, state: Any, control: Any, **__: Any) -> None:  # type: ignore[override]
-        losses = [log["eval_loss"] for log in state.log_history if "eval_loss" in log]
+        logs = [log for log in state.log_history if "eval_loss" in log]
+        losses = [log["eval_loss"] for log in logs]
         if args.patience and len(losses) - 1 - losses.index(min(losses)) >= args.patience:
             control.should_training_stop = True
+        # Before training, all pairs are tied.
+        if args.dpo and state.global_step and state.is_world_process_zero:
+            share, count = logs[-1]["eval_rewards/accuracies"], len(held_out)
+            print(f"step {state.global_step} ranks {share:.0%} of {count} held-out pairs rightly")
 
 
 Trainer, Settings = transformers.Trainer, transformers.TrainingArguments
@@ -188,7 +193,10 @@ if args.dpo:
     options = {"beta": args.beta, "loss_type": data.loss_types(args.loss_type)}
     options |= {"label_smoothing": args.label_smoothing, "max_length": args.max_seq_length}
     # `load` has decided that, and TRL's default would override it.
-    options |= {"gradient_checkpointing": False}
+    is_renamed = "activation_checkpointing" in Settings.__dataclass_fields__
+    options |= {"activation_checkpointing" if is_renamed else "gradient_checkpointing": False}
+    # TRL pads to a few lengths, which helps only a GPU's attention.
+    options |= {} if has_gpu else {"pad_to_multiple_of": None}
     # With adapters, the reference is the same model without them.
     reference = None if lora else source.load(compute_dtype=dtype, activation_checkpointing=False)
     parts |= {"processing_class": processor, "peft_config": lora, "ref_model": reference}
@@ -227,10 +235,13 @@ if not all(weight.is_floating_point() for weight in model.parameters()):
 ElasticTrainer: Any = elastic.hf(
     Trainer, devices=args.devices, save_frozen_weights=not args.lora_r, **sharding
 )
-callbacks = [Patience()] if args.patience else []
+callbacks = [Judge()] if args.patience or args.dpo else []
 trainer = ElasticTrainer(model=model, args=settings, callbacks=callbacks, **parts)
 if has_chats:
     data.attach(trainer)
+if args.dpo:
+    # It would print a dozen of TRL's metrics at each validation.
+    trainer.remove_callback(transformers.PrinterCallback)
 if lora:
     # PEFT shortens them to suffixes, which would also match routed experts at the next load.
     trainer.model.peft_config["default"].target_modules = targets
@@ -249,7 +260,4 @@ schedule = args.lr_scheduler_type
 trainer.lr_scheduler = transformers.get_scheduler(schedule, trainer.optimizer, warmup, steps)
 trainer.train()
 source.save(trainer, args.out_dir)
-if settings.eval_on_start:
-    source.record_answers(trainer)
-for log in [log for log in trainer.state.log_history if "eval_rewards/accuracies" in log][-1:]:
-    print(f"{log['eval_rewards/accuracies']:.0%} of the held-out pairs are ranked rightly")
+source.record_answers(trainer)

@@ -23,6 +23,7 @@ FILE = "answers.json"
 PROMPTS = 3
 # An answer is cut at these limits, and soon after the length of the one in the data.
 MAX_TOKENS, MAX_SECONDS, EXTRA_TOKENS = 64, 3.0, 16
+CUT = " [cut off]"
 
 # A model's inputs up to the first answer, and the tokens of that answer.
 Question = tuple[dict[str, torch.Tensor], list[int]]
@@ -90,5 +91,6 @@ def answer_all(model: Any, tokenizer: Any, questions: list[Question]) -> list[st
             pad_token_id=tokenizer.pad_token_id,
         )
         new = output[0, inputs["input_ids"].size(1) :].tolist()
-        answers.append(tokenizer.decode(new[: -1 if new[-1] in ends else None]))
+        is_whole = new[-1] in ends
+        answers.append(tokenizer.decode(new[:-1]) if is_whole else tokenizer.decode(new) + CUT)
     return answers

@@ -42,7 +42,7 @@ def merge(adapter: str, folder: Path) -> None:
     print(f"elastic: merging the adapter {adapter} into {folder}", file=said, flush=True)
     scratch = folder.with_name(".base.partial")
     shutil.rmtree(scratch, ignore_errors=True)
-    command = [PROGRAM, "ckpt", "to-hf", adapter, scratch]
+    command = [str(PROGRAM), "ckpt", "to-hf", adapter, str(scratch)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
         raise ValueError(f"cannot merge the adapter {adapter}: {done.stderr.strip()}")

@@ -176,8 +176,9 @@ impl Measured {
         let Self { progress, steps, mesh, tokens_per_s, step_s, communication_s, .. } = self;
         let Generation(generation) = progress.generation;
         let step = progress.step.0;
+        let decimals = if self.rate_unit.starts_with("tok") { 0 } else { 2 };
         let mut text = format!(
-            "step {step:>5}/{steps}  loss {:8.5}  grad_norm {:7.4}  {tokens_per_s:>8.0} {}",
+            "step {step:>5}/{steps}  loss {:8.5}  grad_norm {:7.4}  {tokens_per_s:>8.decimals$} {}",
             progress.loss, progress.grad_norm, self.rate_unit,
         );
         if let Some(mfu) = self.mfu() {

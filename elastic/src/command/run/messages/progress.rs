@@ -261,9 +261,13 @@ impl Printer {
         if self.warns_of_validation
             && share > COSTLY_SHARE
             && progress.step < state.spec.total_steps
-            && let Ok(job) = serde_json::from_str(&state.spec.config)
+            && let Ok(job) = serde_json::from_str::<Config>(&state.spec.config)
+            // The validation before training also answers some prompts, so it takes longer.
+            && (!job.validation.on_start || progress.step.0 > job.validation.freq)
         {
-            console::err(&format!("elastic: warning: {}", validation::warning(&job, share)));
+            if let Some(warning) = validation::warning(&job, share) {
+                console::err(&format!("elastic: warning: {warning}"));
+            }
             self.warns_of_validation = false;
         }
         let tokens_seen = state.incidents.last_step().and_then(|last| last.tokens_seen);

@@ -36,9 +36,8 @@ pub(crate) const KEYS: [&str; 8] = [
 const STEPS_PER_WARMUP_STEP: u64 = 10;
 /// The most micro-batches of a validation.
 const VALIDATION_CAP: u64 = 50;
-/// The steps between the validations of a long fine-tune, and the fewest that a short one has.
+/// The steps between the validations of a long fine-tune.
 const FINE_TUNE_FREQ: u64 = 100;
-const FINE_TUNE_VALIDATIONS: u64 = 5;
 /// Training takes at least this many times as long as validation.
 const TRAINING_PER_VALIDATION: f64 = 10.0;
 /// The weight of the auxiliary loss in the Switch Transformer (arXiv 2101.03961).
@@ -241,8 +240,7 @@ fn fit_validation(Resolved { config, origins, .. }: &mut Resolved, earlier: Opti
         let fewest = (TRAINING_PER_VALIDATION * work / batch).ceil() as u64;
         let usual = if config.sft.enable { FINE_TUNE_FREQ } else { config.validation.freq };
         let freq = if fewest > usual { aligned(fewest, config.checkpoint.interval) } else { usual };
-        // A curve needs some points, whatever they cost.
-        let most = (config.training.steps / FINE_TUNE_VALIDATIONS).max(1);
+        let most = validation::rarest_freq(config);
         config.validation.freq = if config.sft.enable { freq.min(most) } else { freq };
     }
 }

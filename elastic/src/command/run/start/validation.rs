@@ -1,6 +1,7 @@
 //! How much a job validates, for its plan, its time left and the warning that this costs too much.
 
 use datasets::Corpus;
+use job::validations::COSTLY_SHARE;
 use layouts::recompute::Recompute;
 use settings::Config;
 use startup::cost;
@@ -36,18 +37,27 @@ pub(crate) fn work(config: &Config) -> Option<f64> {
 }
 
 /// The warning for validation that takes too large a `share` of the time.
-pub(crate) fn warning(config: &Config, share: f64) -> String {
+pub(crate) fn warning(config: &Config, share: f64) -> Option<String> {
     let (freq, percent) = (config.validation.freq, 100.0 * share);
+    let is_fine_tune = config.sft.enable || config.is_trainer_script();
+    if share <= COSTLY_SHARE || is_fine_tune && freq >= rarest_freq(config) {
+        return None;
+    }
     let costs = format!("validation takes about {percent:.0}% of the training time");
     if !config.validation.enable {
-        return format!("{costs}: make the script validate less often, or on less data");
+        return Some(format!("{costs}: make the script validate less often, or on less data"));
     }
     let less = match config.validation.steps {
         _ if config.is_script() && !config.is_trainer_script() => "validate on less data".into(),
         ..0 => "set validation.steps to validate on less than all held-out data".into(),
         steps => format!("lower validation.steps = {steps}"),
     };
-    format!("{costs}: raise validation.freq = {freq}, or {less}")
+    Some(format!("{costs}: raise validation.freq = {freq}, or {less}"))
+}
+
+/// A fine-tune's curve needs five points, whatever they cost.
+pub(crate) fn rarest_freq(config: &Config) -> u64 {
+    (config.training.steps / 5).max(1)
 }
 
 /// Says how to get the validation loss of `checkpoint`: by a new job whose one step changes nothing.
