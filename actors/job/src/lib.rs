@@ -35,8 +35,7 @@
 //! Beside these: [`vocabulary`] has what processes tell each other and what the log carries,
 //! [`stored`] its bytes, [`supervised`] what an agent knows of its workers, [`admission`] who may
 //! join, [`replicated`] what a control group can replicate, [`voters`] who votes in
-//! it, [`quorum`] who may go on without it, [`timeouts`] every
-//! limit out of one budget, and [`spec`] what is fixed at founding.
+//! it, [`quorum`] who may go on without it, and [`spec`] what is fixed at founding.
 //!
 //! Why something ended is a [`failure::FailureKind`].
 
