@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from ._examples import Examples, evenly_spaced, prepare_examples
+from ._hf.tiled_loss import NO_LABEL
 
 FILES = ("train.jsonl", "validation.jsonl")
 # The digest of the images, with the sizes and times of the files that gave it.
@@ -24,7 +25,6 @@ CHECKED_FILE = "checked.json"
 COLLATED_FILE = "collated.json"
 # The examples that a dry run collates. Each may take a processor a tenth of a second.
 SAMPLE = 64
-NO_LABEL = -100
 
 
 class Chats(Examples):
@@ -139,12 +139,15 @@ def read_chats(
         raise ValueError("truncation would cut images: leave max_length (training.seq_len) unset")
     if not (pairs or has_images):
         raise ValueError("chats without pairs or a processor are for read_examples")
-    datasets, _ = needed("datasets"), needed("trl")
+    datasets = needed("datasets")
+    # Before the data is prepared, which may take long.
+    needed("trl")
     datasets.disable_progress_bars()
     flags = [f"--val-split-fraction={val_split_fraction}"]
     flags += ["--pairs"] * pairs + ["--images"] * has_images
     tokens = prepare_examples(data, tokenizer, flags, **reading)
-    folder, parts = Path(tokens._folder), list[Chats]()
+    folder = Path(tokens._folder)
+    parts: list[Chats] = []
     for file in map(folder.joinpath, FILES):
         lines = datasets.Dataset.from_dict({"text": []})
         if file.stat().st_size:

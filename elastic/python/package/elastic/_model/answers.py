@@ -13,9 +13,9 @@ import torch
 
 from _elastic import launch, results
 
-from .._chats import NO_LABEL, collated, replace
+from .._chats import collated, replace
 from .._examples import evenly_spaced
-from .._hf.tiled_loss import POSITIONS
+from .._hf.tiled_loss import NO_LABEL, POSITIONS
 from .._process import device
 from .._sharding.trained import move_whole
 
